@@ -27,7 +27,7 @@ const DELETED_KEYS_MAX: usize = 4;
 pub(super) struct Issued {
     /// The only name in the certificate.
     name: CertificateName,
-    /// The CA that has issued it: see [`Keys::authority`].
+    /// The directory URL of the CA that has issued the certificate: see [`Keys::authority`].
     authority: String,
     /// The URL of the ACME order. The certificate's private key is derived from this URL and the cluster key.
     order: String,
@@ -96,9 +96,9 @@ pub(super) enum Fit {
 pub(super) struct Chains {
     /// The keys derived from each cluster key in use. The first entry is for new certificates.
     keys: Vec<Arc<Keys>>,
-    /// The keys that were deleted while this process ran, the newest first. They no longer validate certificates. They
-    /// are kept to roll the ACME account over: it may still use one of them, and an attacker with that key could get
-    /// certificates.
+    /// The keys derived from cluster keys that were deleted while this process ran, the newest first. They no longer
+    /// validate certificates. They are kept to switch the ACME account to a new key: the account may still use one of
+    /// them, and an attacker with that key could get certificates.
     deleted_keys: Vec<Arc<Keys>>,
     current: BTreeMap<CertificateName, Held>,
     /// The certificates that a newer one has replaced, and that may still be valid. They are kept so that they can be
@@ -153,7 +153,8 @@ impl Held {
             return (!self.is_old, self.other_ca.is_none()) > (!other.is_old, other.other_ca.is_none());
         }
 
-        // Dates have whole seconds. Within the same second, a certificate with the new key counts as the newer one.
+        // `notBefore` has only whole seconds. If it is equal, prefer the certificate whose key is derived from the
+        // current cluster key.
         (mine.not_before, !self.is_old) > (theirs.not_before, !other.is_old)
     }
 }
@@ -242,7 +243,7 @@ impl Chains {
         Ok(true)
     }
 
-    /// Remembers a certificate that is not in use, so that a change of the cluster key can revoke it. Skips one that is
+    /// Remembers a replaced certificate, so that it can be revoked when the cluster key is rotated. Skips one that is
     /// already revoked, or that expired before its successor became valid.
     fn retire(&mut self, old: Held) {
         let is_successor = |new: &Held| new.digest != old.digest && new.managed.not_before <= old.managed.not_after;
@@ -319,8 +320,8 @@ impl Chains {
         self.current.get(name)?.managed.chain.first().cloned()
     }
 
-    /// Serializes the certificates as JSON for a certificate store. Includes the replaced ones up to the store's size
-    /// limit.
+    /// Serializes the certificates as JSON for a certificate store: all that are in use, and as many superseded ones as
+    /// fit into the store's size limit.
     pub(super) fn to_json(&self) -> Vec<u8> {
         // Fill only 3/4 of the size limit, because the JSON is a little longer than the binary documents that are
         // counted.
@@ -335,7 +336,8 @@ impl Chains {
         serde_json::to_vec(&Object { version: 1, certificates }).unwrap_or_default()
     }
 
-    /// Returns a certificate's `notBefore`, and the digest and bytes of the document that other balancers fetch.
+    /// Returns the `notBefore` of the certificate in use for `name`, and the digest and bytes of the serialized form in
+    /// which other balancers fetch it.
     pub(super) fn document(&self, name: &CertificateName) -> Option<(SystemTime, DocumentDigest, &Arc<[u8]>)> {
         self.current.get(name).map(|held| (held.managed.not_before, held.digest, &held.document))
     }

@@ -101,12 +101,13 @@ impl Keys {
         BASE64_URL_SAFE_NO_PAD.encode(&derive(&self.secret.0, "acme tag", &[])[..12])
     }
 
-    /// Checks the result of [`Keys::proof`].
+    /// Whether `proof` is the MAC that [`Keys::proof`] computes for a certificate's `parts`.
     pub(super) fn is_proof(&self, proof: &str, parts: [&str; 4]) -> bool {
         verify_slices_are_equal(self.proof(parts).as_bytes(), proof.as_bytes()).is_ok()
     }
 
-    /// Derives a P-256 key. Retries with the next counter until the result is a valid private key.
+    /// Derives a P-256 key from the cluster key. The derivation includes a counter, which is incremented until the
+    /// result is a valid private key.
     fn private_key(&self, purpose: &str, context: &str) -> PrivatePkcs8KeyDer<'static> {
         let mut scalar = [0; 32];
         for counter in 0..=u8::MAX {

@@ -32,10 +32,10 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 /// A balancer whose clock is wrong by more than this rejects the CA's TLS certificate, and so cannot reach the CA.
 const TLS_TOLERANCE: Duration = Duration::from_secs(20 * 24 * 3600);
 
-/// The time that scrimp may need for a renewal after everything works again.
+/// The time that scrimp may take to renew a certificate after all simulated faults are repaired.
 const GRACE: Duration = Duration::from_secs(4 * 3600);
 
-/// The real time. Simulated clocks differ from it.
+/// A point in the simulation's true time. The clock of a simulated balancer may deviate from it.
 #[derive(Clone, Copy)]
 struct Moment {
     instant: Instant,
@@ -52,7 +52,7 @@ struct Balancer {
     /// The certificates that the balancer last wrote to its disk.
     written: Arc<Chains>,
     disk: Vec<u8>,
-    /// The documents that other balancers can fetch.
+    /// The serialized certificates that other balancers can fetch from this one.
     offer: Documents,
     due: Option<Instant>,
 }

@@ -126,7 +126,7 @@ pub fn decide(pools: &Pools, target: &Target, serves_tls: bool) -> Verdict {
         return Verdict::Redirect;
     }
 
-    // Merge leading slashes under the same conditions as the proxy, which does so before it looks up the application.
+    // Treat `//a` as `/a` if the host has per-path rules, because the proxy does the same before it routes a request.
     let has_rules = target.path.starts_with("//") && routes.has_path_rules(&target.host);
     let path = if has_rules { merge_first_slashes(&target.path) } else { &target.path };
     match routes.route(&target.host, &RequestPath::read(path)) {

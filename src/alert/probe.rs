@@ -19,14 +19,14 @@ use crate::webhook::trust;
 /// Interval of the probes while they succeed.
 const INTERVAL: Duration = Duration::from_mins(1);
 
-/// Backoff after failed probes.
+/// Backoff after failed test connections (probes) to the alert webhook.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
 /// The probes of one webhook.
 #[derive(Default)]
 pub(crate) struct Probe {
     url: Option<SecretUrl>,
-    /// The task of the next probe. Empty without a URL.
+    /// The task that makes the next test connection to the webhook. Empty if no webhook URL is configured.
     next: JoinSet<Result<(), String>>,
     /// Number of probes that have failed in a row.
     failures: u32,
@@ -58,7 +58,8 @@ impl Probe {
         });
     }
 
-    /// Waits for the outcome of a probe, and schedules the next one. Never returns without a URL. It is cancel safe.
+    /// Waits for the outcome of a test connection to the webhook, and schedules the next one. If no webhook URL is
+    /// configured, it waits forever. It is cancel safe.
     pub(crate) async fn finish(&mut self) {
         let Some(outcome) = self.next.join_next().await else { return pending().await };
         let outcome = outcome.unwrap_or_else(|error| Err(format!("cannot probe the webhook: {error}")));

@@ -21,10 +21,11 @@ use super::ask::nodes;
 use super::{ExitReason, print};
 use crate::client::{Client, ClientError};
 
-/// Extra time for the node to respond after the deadline.
+/// Extra time that this command waits for a node's response, beyond the time that the requested operation may take.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(10);
 
-/// Timeout for a program to exit. It is above the longest `stop-timeout`.
+/// Time that a restart is given for the old program to exit. It exceeds the largest allowed value of the setting
+/// `stop-timeout`.
 const EXIT_TIMEOUT: Duration = Duration::from_mins(61);
 
 /// Time that a restart is given for its smoke tests. It is long because they send three rounds of requests, and with a
@@ -84,7 +85,8 @@ async fn run_while_drained(node: &Client, args: &args::Drain) -> Result<(), Exit
     };
 
     if let Err(error) = drained {
-        // Do not run the command: it may restart the application and cut open requests.
+        // The drain has failed or was interrupted. Do not run the user's command, because it may restart the
+        // application and abort open requests.
         let _ = post(node, RESUME, &args.apps, Duration::ZERO).await;
         return Err(error.context("the command was not run, and the applications are offered again").into());
     }
@@ -204,8 +206,8 @@ pub(super) async fn undrain(args: &args::Undrain) -> Result<(), ExitReason> {
     // machine is a database's primary.
     let offered = post_within(&node, &action, UNDRAIN_TIMEOUT, 2 * UNDRAIN_TIMEOUT).await;
 
-    // Undrain the balancer second, because its readiness may depend on the applications. Do so even if they have not
-    // become ready.
+    // Undrain this machine's balancer after its applications, because the balancer's readiness may depend on them.
+    // Undrain it even if the applications have not become ready.
     if args.apps.is_empty()
         && let Some(balancer) = balancer
     {
@@ -335,7 +337,8 @@ fn with_apps(action: &str, apps: &[AppName]) -> String {
     apps.iter().fold(action.to_owned(), |text, app| format!("{text}apps={app}&"))
 }
 
-/// Sends a request with this `deadline` for the node, and waits for the response for `limit` plus [`RESPONSE_MARGIN`].
+/// Posts `action` to the node's admin API, with `deadline` as a query parameter. Waits at most `limit` plus
+/// [`RESPONSE_MARGIN`] for the response.
 async fn post_within(node: &Client, action: &str, deadline: Duration, limit: Duration) -> Result<String, ClientError> {
     let path = format!("/v1/{action}deadline={}ms", deadline.as_millis());
     node.post_within(&path, limit.saturating_add(RESPONSE_MARGIN)).await

@@ -12,7 +12,7 @@ pub(super) type Work<'a, T> = Pin<Box<dyn Future<Output = Result<T, Failure>> + 
 /// Interval at which a service discovery source is read again, even if it signals no change.
 pub(super) const READ_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Maximum size of a list. Providers read no more than this into memory.
+/// Maximum size of a list of backends from service discovery. Providers read no more than this into memory.
 pub(super) const BYTES_MAX: usize = 1024 * 1024;
 
 /// Reads one source of backends. Each kind of source has its own module with one `Provider`.
@@ -32,16 +32,16 @@ pub(super) trait Provider: Send {
         Box::pin(std::future::pending())
     }
 
-    /// Returns the longest time until the next read.
+    /// Returns the time after which the list of backends is read again, even if the source signals no change.
     fn interval(&self) -> Duration {
         READ_INTERVAL
     }
 }
 
-/// The unparsed result of one read of a source.
+/// The unparsed list of backends from one read of a service discovery source.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Listing {
-    /// One backend in each line, in the format of [`Line`](super::Line).
+    /// The list of backends, one per line, in the format of [`Line`](super::Line).
     pub(super) text: String,
     /// Whether an empty list removes all backends at once, because the source knows that they are gone. Otherwise the
     /// backends that still respond stay in use, because a registry may merely have lost its data.

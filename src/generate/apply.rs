@@ -49,18 +49,21 @@ pub struct Apply {
     counters: Arc<GenerateCounters>,
     /// Whether the file on disk is known to be the configuration that is running.
     in_use: bool,
-    /// Whether an earlier check has confirmed that nginx's configuration includes the file.
+    /// Whether an earlier check has confirmed that nginx's configuration includes the generated file.
     is_loaded: bool,
-    /// Whether this run has checked the file in place, which also finds the servers that nginx ignores.
+    /// Whether this process has run the check command with the generated file at its final path. That check also finds
+    /// the `server` blocks that nginx ignores because of a duplicate name.
     is_checked: bool,
     /// Warnings about the active configuration, such as servers that nginx ignores.
     warnings: Vec<Failure>,
     /// How long the last check took.
     check_time: Duration,
-    /// The worker processes that were running when the file was last applied or checked. `None` if none were visible.
+    /// The worker processes of nginx or HAProxy when the generated file was last applied or checked. `None` if this
+    /// process could see none.
     workers: Option<Workers>,
-    /// Ports that were in use before the file listened on them, possibly by the user's own nginx configuration. On
-    /// these ports a duplicate server name fails the check, so that the file cannot take over one of the user's sites.
+    /// Ports that were already in use before the generated file listened on them, possibly by the user's own nginx
+    /// configuration. On these ports a duplicate server name fails the configuration check, so that the generated file
+    /// cannot take over one of the user's sites.
     pub(crate) foreign_ports: BTreeSet<Port>,
 }
 
@@ -106,7 +109,8 @@ impl Apply {
         })
     }
 
-    /// Returns the nginx block that the built-in template is written for. `None` for other templates.
+    /// Returns the nginx block (`http` or `stream`) in which the generated file must be included. `None` unless a
+    /// built-in nginx template is in use.
     fn block(&self) -> Option<Block> {
         match self.template {
             TemplateSource::Nginx => Some(Block::Http),
@@ -115,7 +119,7 @@ impl Apply {
         }
     }
 
-    /// Returns the program that loads the file.
+    /// Returns the program, such as nginx or HAProxy, that loads the generated file.
     pub(crate) fn program(&self) -> &Program {
         &self.program
     }
@@ -126,7 +130,7 @@ impl Apply {
         &self.warnings
     }
 
-    /// Returns whether an earlier run has left a file that is not empty.
+    /// Returns whether an earlier scrimp process has left a generated file that is not empty.
     #[must_use]
     pub fn has_file(&self) -> bool {
         matches!(self.target.read(), Ok(Some(bytes)) if !bytes.is_empty())
@@ -153,7 +157,8 @@ impl Apply {
         self.recover_locked().await
     }
 
-    /// Takes the lock on the target's directory: during an upgrade, the old and the new process both write the file.
+    /// Locks the directory of the generated file, because during an upgrade the old and the new process both write that
+    /// file.
     async fn lock(&self) -> Result<File, Error> {
         self.on_target(Target::lock).await
     }
@@ -212,14 +217,14 @@ impl Apply {
         outcome.map(|_| ())
     }
 
-    /// Returns the text of the file in place, or `None` if it is missing or unreadable.
+    /// Returns the text of the generated file on disk, or `None` if it is missing or unreadable.
     async fn current_text(&self) -> Option<String> {
         let bytes = self.on_target(Target::read).await.ok()??;
         Some(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// Returns those of the TCP `ports` that are in use although the file in place does not listen on them. While nginx
-    /// or HAProxy `is_down`, the file is ignored, because it cannot be the reason why a port is in use.
+    /// Returns those of the TCP `ports` that are in use although the generated file on disk does not listen on them.
+    /// While nginx or HAProxy `is_down`, that file is ignored, because it cannot be the reason why a port is in use.
     pub(crate) async fn ports_in_use(&self, mut ports: BTreeSet<Port>, is_down: bool) -> BTreeSet<Port> {
         if ports.is_empty() {
             return ports;
@@ -232,10 +237,10 @@ impl Apply {
         ports
     }
 
-    /// Checks the file that is in place, if there is one.
+    /// Runs the configuration checks on the generated file on disk, if there is one.
     ///
     /// # Errors
-    /// If the program would refuse it.
+    /// If nginx or HAProxy would refuse it.
     pub(crate) async fn check_current_file(&self) -> Result<(), Error> {
         let _lock = self.lock().await?;
         let Some(text) = self.current_text().await else { return Ok(()) };
@@ -249,13 +254,14 @@ impl Apply {
     /// If the write, the check or the reload fails. The old file is then restored, except after [`Error::NotRunning`].
     pub async fn apply(&mut self, text: &str) -> Result<Outcome, Error> {
         let _lock = self.lock().await?;
-        // Recover first, because the last attempt may have failed to restore the old file.
+        // The previous call may have failed to roll back to the old configuration file, so complete that rollback
+        // first.
         self.recover_locked().await?;
 
         let old = self.on_target(Target::read).await?;
         if old.as_deref() == Some(text.as_bytes()) {
-            // The program may have failed to start at boot. If no worker is visible and nothing was checked yet, reload
-            // anyway, because only a reload reveals whether the program runs.
+            // The file is unchanged, but nginx or HAProxy may have failed to start at boot. If none of its workers is
+            // visible and the file was not checked yet, reload anyway, because only a reload reveals whether it runs.
             let is_state_known = self.is_checked || self.current_workers().is_some() || !self.has_known_program();
             if self.in_use && is_state_known {
                 return self.check_again().await.map(|()| Outcome::Unchanged);
@@ -266,14 +272,15 @@ impl Apply {
             self.reload().await?;
             self.commit().await?;
         } else if let Err(error) = self.replace(text, old.is_some()).await {
-            // The restored configuration may have the same error, so it must be checked again.
+            // The previous configuration, which is back on disk now, may have the same error, so it must be checked
+            // again.
             self.is_checked = false;
             return Err(error);
         }
 
         self.in_use = true;
-        // If no workers are visible, the program has stopped since its reload. Keep the earlier workers in that case,
-        // so that `check_again` notices their absence and reports it.
+        // If nginx or HAProxy has no visible worker processes, it has stopped since its reload. Keep the earlier list
+        // of workers in that case, so that `check_again` notices their absence and reports it.
         self.workers = self.current_workers().or_else(|| self.workers.take());
         Ok(Outcome::Applied)
     }
@@ -332,8 +339,8 @@ impl Apply {
         checked
     }
 
-    /// Replaces the file with `text` and loads it: steps 4 to 6 in the crate's documentation. `existed` says whether
-    /// there is an old file.
+    /// Checks `text`, replaces the generated file with it, and reloads nginx or HAProxy: steps 4 to 6 in the crate's
+    /// documentation. `existed` says whether there is an old file.
     async fn replace(&mut self, text: &str, existed: bool) -> Result<(), Error> {
         // Step 4: check the new file while the old one is still in place.
         self.stage(text).await?;
@@ -421,7 +428,8 @@ impl Apply {
         self.check.iter().any(|word| word.contains(CANDIDATE))
     }
 
-    /// Runs the check command on the new file before it replaces the old one, if the command has the placeholder.
+    /// Runs the check command on the new configuration file before it replaces the old one. Does nothing unless the
+    /// command has the placeholder `{candidate}` for that file's path.
     async fn check_candidate(&self) -> Result<(), Error> {
         if self.checks_candidate() {
             return self.run_check(&self.target.candidate).await.map(|_| ());
@@ -486,7 +494,8 @@ impl Apply {
         program::run(&words).await.map_err(|error| Error::Check(self.explain(&error)))
     }
 
-    /// Reloads the program. If its workers are visible, waits until new ones have taken over from them.
+    /// Reloads nginx or HAProxy. If this process can see its worker processes, waits until new ones have taken over
+    /// from them.
     async fn reload(&mut self) -> Result<(), Error> {
         // Until the reload has succeeded, it is unknown which configuration is running. `apply` sets `in_use` on
         // success.

@@ -108,8 +108,8 @@ impl Declaration {
         keys
     }
 
-    /// Whether `route` must be generated without backends, because it uses a setting that must not be ignored and that
-    /// the template does not support.
+    /// Whether `route` must be generated without backends (fail closed), because the template does not support one of
+    /// its settings that is unsafe to ignore.
     pub(crate) fn closes(&self, route: &Route) -> bool {
         self.missing_keys(route).iter().any(|key| key.is_required)
     }

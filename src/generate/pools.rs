@@ -25,7 +25,8 @@ pub struct PoolModel {
     pub name: String,
     /// The name of the application that these backends serve.
     pub app: String,
-    /// The application's name and site, as the key for tables that count its clients. See [`Pool::scope`].
+    /// The application's name and its site's domain, as the key under which limits count its clients. See
+    /// [`Pool::scope`].
     pub scope: String,
     /// `http`, `tcp` or `udp`.
     pub transport: Transport,
@@ -45,7 +46,8 @@ pub struct PoolModel {
     /// The settings that apply to the pool.
     #[serde(flatten)]
     pub settings: SettingsModel,
-    /// The networks of the clients that may use the pool, if `access.list` is not 0.
+    /// The networks of the clients that may use the pool. Applies only if the pool has a client allowlist, that is, if
+    /// `access.list` is not 0.
     pub clients: Vec<String>,
     /// This balancer's share of the application's bandwidth limit, in bytes per second for all clients together. 0
     /// means no limit.
@@ -54,7 +56,8 @@ pub struct PoolModel {
     pub zone_kib: usize,
 }
 
-/// The settings of a pool as variables. Pools, locations, TCP and UDP ports and their server names all have them.
+/// The settings of a pool as template variables. Templates find them on each pool, and also on each location, TCP or
+/// UDP port and server name that leads to the pool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct SettingsModel {
     /// All settings of the application. They are all unset if no backend is ready.
@@ -97,21 +100,22 @@ impl SettingsModel {
 pub struct BackendModel {
     /// `IP:PORT`, an IPv6 address in brackets.
     pub address: String,
-    /// Its share of requests relative to the other backends: 1 to 256, or 1 to 10 in a `hash` pool.
+    /// The backend's share of requests relative to the other backends: 1 to 256, or 1 to 10 in a `hash` pool.
     pub weight: u16,
-    /// Whether it is a backup for failover: it gets requests only while no other backend of the pool takes them.
+    /// Whether the backend is a backup for failover: it gets requests only while no other backend of the pool takes
+    /// them.
     pub backup: bool,
     /// The value of the pool's sticky session cookie that selects this backend. Empty if there is none.
     pub cookie: String,
     /// The node's name.
     pub node: String,
-    /// The protocol that it speaks.
+    /// The protocol that the backend speaks.
     pub protocol: &'static str,
-    /// The name that its certificate must have. Empty if it does not speak TLS.
+    /// The name that the backend's TLS certificate must have. Empty if the backend does not use TLS.
     pub certificate_name: String,
-    /// The version of the PROXY protocol header that it expects: `v1`, `v2`, or empty for none.
+    /// The version of the PROXY protocol header that the backend expects: `v1`, `v2`, or empty for none.
     pub proxy_protocol: &'static str,
-    /// Maximum number of connections that this balancer may open to it. 0 means no limit.
+    /// Maximum number of connections that this balancer may open to the backend. 0 means no limit.
     pub connections: u32,
     /// Whether the backend agrees with the pool's `strip-path`. If not, it must get no requests, because their paths
     /// would be wrong for it.
@@ -139,7 +143,7 @@ pub(super) struct Target {
     pub(super) protocol: &'static str,
     pub(super) proxy_protocol: &'static str,
     pub(super) settings: SettingsModel,
-    /// How many segments of a path can select a rule.
+    /// How many leading segments of a request's path matter for finding its per-path rule.
     pub(super) rule_depth: usize,
 }
 
@@ -156,7 +160,7 @@ struct BackendKey {
     strips_path: bool,
 }
 
-/// The content of a pool. Routes with equal keys share one pool in the file.
+/// The properties that decide whether two pools are equal. Routes with equal pools share one in the generated file.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct PoolKey {
     listen: u16,
@@ -171,7 +175,7 @@ struct PoolKey {
 pub(super) struct PoolTable<'a> {
     /// The addresses of the cluster's members.
     members: &'a BTreeSet<IpAddr>,
-    /// The configured name for the certificates of all backends.
+    /// The name that the TLS certificates of all backends must have (`lb.backend-tls.server-name`), if it is set.
     server_name: Option<&'a Hostname>,
     /// The directory for nginx's password files.
     passwords: &'a Path,
@@ -201,7 +205,8 @@ impl<'a> PoolTable<'a> {
         let rule_depth = route.pool.rules.as_ref().map_or(0, |table| table.depth);
         let has_rules = route.transport == Transport::Http && rules::table(&route.pool).is_some();
 
-        // A route with rules gets a pool even without backends, because its rules apply while no backend is ready.
+        // A route with per-path rules gets a pool even without backends, because its rules must also apply while no
+        // backend is ready.
         let needs_pool = !route.pool.backends.is_empty() || has_rules;
         if is_closed || !needs_pool {
             return Target { app, rule_depth, ..Target::default() };

@@ -152,7 +152,8 @@ pub(crate) struct Settings {
     pub(crate) identity: Identity,
     /// Whether the node determines its own address (`node.advertise = "auto"`).
     pub(crate) is_auto: bool,
-    /// The secret from which the node id in `identity` is derived.
+    /// The random secret from which this process's node id is derived. A backend uses it to prove to balancers that the
+    /// id is its own.
     pub(crate) secret: RunSecret,
     pub(crate) role: Role,
 }
@@ -178,7 +179,8 @@ pub(crate) enum Input<'a> {
     /// The deploy state of this backend changed: the monitoring period after a deploy, in which it can be rolled back,
     /// has started or finished.
     Deploys(Deploys),
-    /// This balancer has computed its pools from this roster, and has this feedback for each backend.
+    /// This balancer has computed its pools from `roster`. `feedback` tells each backend which problems the balancer
+    /// has found with its offer.
     OfferFeedback { roster: Arc<Roster>, feedback: HashMap<NodeId, OfferFeedback> },
     /// This balancer has run out of idle tunnel connections from these backends, and requests more.
     RequestSpares(Vec<SpareRequest>),
@@ -189,7 +191,7 @@ pub(crate) enum Input<'a> {
     LocalAddresses(Vec<IpAddr>),
     /// The network interface whose address this node advertises has changed to this address.
     Advertise(SocketAddr),
-    /// A member has sent encoded applications over TCP.
+    /// A member has sent its encoded list of applications over TCP, because the list does not fit into a datagram.
     Apps(&'a [u8]),
     /// The result of an [`Effect::DiagnoseSeed`]: why the seed does not reply over UDP, and its version of scrimp.
     SeedDiagnosed { addr: SocketAddr, outcome: Failure, version: Option<Release> },
@@ -222,7 +224,7 @@ pub(crate) enum Effect {
     DiagnoseSeed(SocketAddr),
     /// Publish the changed roster.
     Roster(Arc<Roster>),
-    /// Publish the changed report on joining: whether this node is alone, and why.
+    /// Publish the changed report on joining the cluster: whether this node has found no other member, and why.
     Join(Arc<JoinReport>),
     /// Publish the changed digests that the other balancers have announced for their shared documents, such as
     /// certificates.
@@ -362,8 +364,8 @@ struct Peer {
 }
 
 impl Peer {
-    /// Creates a peer that counts as alive since `wall`. `sender` is its identity as authenticated by the encryption
-    /// key of its first message, or `None` if only another node has mentioned it.
+    /// Creates a peer that counts as alive since the wall-clock time `wall`. `sender` is what the encryption key of the
+    /// peer's first message proves about it, or `None` if only another node has mentioned the peer.
     fn new(addr: SocketAddr, wall: SystemTime, sender: Option<Sender>) -> Self {
         Self {
             addr,

@@ -31,7 +31,7 @@ pub(crate) enum Seal {
     /// The key of the invited backend whose credential has this digest. It is derived from the cluster key with this
     /// id.
     ToBackend(PassDigest, KeyId),
-    /// The mesh key in use.
+    /// The current mesh key, which all backends share for their messages to each other.
     Mesh,
 }
 
@@ -43,8 +43,8 @@ pub(crate) enum Sender {
     /// The sender is the invited backend whose credential has this digest. Its key is derived from the cluster key with
     /// this id.
     Invited(PassDigest, KeyId),
-    /// The sender is a balancer. It has used the key of this node, an invited backend, and balancers can derive that
-    /// key.
+    /// The sender is a balancer. This node is an invited backend, and the message was encrypted with its own key, which
+    /// balancers can derive.
     Balancer,
     /// The sender is some backend. The mesh key does not prove which one, so it can claim to be any other backend.
     Mesh,
@@ -68,7 +68,7 @@ impl Sender {
     }
 }
 
-/// The secret that all backends share.
+/// The key that all backends share to encrypt their gossip messages to each other.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct MeshKey(pub(crate) [u8; 32]);
 
@@ -134,7 +134,7 @@ impl Keyring {
         self.cluster_keys.iter().find(|(known, _)| *known == id).map(|(_, key)| key)
     }
 
-    /// Returns the secret of a seal, `None` if this node does not have it.
+    /// Returns the encryption key that `seal` selects, or `None` if this node does not have it.
     pub(crate) fn secret(&self, seal: Seal) -> Option<[u8; 32]> {
         match seal {
             Seal::Cluster(id) => self.cluster_key(id).map(|key| key.0),
@@ -144,7 +144,7 @@ impl Keyring {
         }
     }
 
-    /// Whether this node still accepts messages that a sender has sealed with `secret`.
+    /// Whether this node still accepts messages that `sender` has encrypted with the key `secret`.
     pub(crate) fn accepts(&self, sender: Sender, secret: &[u8; 32]) -> bool {
         match sender {
             Sender::Mesh => self.mesh.contains(&MeshKey(*secret)),

@@ -12,7 +12,8 @@ use crate::site::Upstream;
 /// The status that makes nginx close the connection without a response. Caddy's `abort` is mapped to it too.
 pub(super) const ABORT: u16 = 444;
 
-/// The message for a response that the keys `respond` and `redirect` cannot produce.
+/// The migration's message for a response of the old server that scrimp's settings `respond` and `redirect` cannot
+/// reproduce.
 pub(super) const NO_FIXED_RESPONSE: &str =
     "scrimp responds only with a fixed body of at most 4 KiB, or with a redirect that keeps the rest of the path";
 
@@ -38,10 +39,10 @@ pub(super) enum Action {
     Unknown(&'static str),
 }
 
-/// The way in which a server handles a request.
+/// How a server handles one request. A migration compares this between the old server and scrimp.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Handling {
-    /// The line of the configuration that decides the action.
+    /// The line of the old server's configuration that decides `action`.
     pub(super) line: Line,
     pub(super) action: Action,
     pub(super) keys: Keys,
@@ -52,7 +53,8 @@ impl Handling {
         Self { line, action: Action::Unknown(reason), keys: Keys::default() }
     }
 
-    /// Describes a fixed response. The action is [`Action::Unknown`] if the key `respond` cannot produce that response.
+    /// Creates the handling of a request that gets a fixed response. The action is [`Action::Unknown`] if scrimp's
+    /// setting `respond` cannot produce that response.
     pub(super) fn respond(line: Line, status: u16, body: &str, keys: Keys) -> Self {
         let action = FixedResponse::try_from((status, body.to_owned()))
             .map_or(Action::Unknown(NO_FIXED_RESPONSE), Action::Respond);
@@ -100,7 +102,7 @@ impl Handling {
         }
     }
 
-    /// Whether the request is kept from backends and files, for all clients or for some.
+    /// Whether some or all clients are prevented from reaching a backend or a file with this request.
     pub(super) fn is_restricted(&self) -> bool {
         self.target().is_none() || self.keys.clients.is_some() || self.keys.users.is_some()
     }
@@ -125,8 +127,8 @@ impl Handling {
         }
     }
 
-    /// Whether `new` lets a request through that this handling kept from the backend. A request that goes to a
-    /// different backend than before counts too, because the old backend may have checked a login.
+    /// Whether `new` lets the request `probe` reach a backend, although `self` blocks it. Sending it to a different
+    /// backend also counts as exposure, because the old backend may have checked a login.
     pub(super) fn is_exposed_by(&self, new: &Self, probe: &Probe) -> bool {
         /// Well-known public paths. If the old server has a fixed response for one of them, that is not access control,
         /// so passing a longer path such as `/health.json` to the backend exposes nothing.
@@ -151,8 +153,8 @@ impl Handling {
         new.refusal().is_none() && (self.refusal().is_some() || reaches_more || !new.keys.guards_like(&self.keys))
     }
 
-    /// Whether `new` differs from this handling only because a protection covers more spellings of a path in scrimp:
-    /// another letter case, or the path with and without a trailing slash.
+    /// Whether `new` differs from `self` only because scrimp applies an access restriction to more spellings of a path
+    /// than the old server: another letter case, or the path with and without a trailing slash.
     pub(super) fn is_covered_by(&self, new: &Self, probe: &Probe) -> bool {
         let is_other_spelling =
             probe.has_other_case || (!probe.is_mentioned && matches!(probe.shape, Shape::Bare | Shape::Slash));
@@ -183,7 +185,7 @@ impl Handling {
         differs
     }
 
-    /// Describes the response, for a message.
+    /// Describes the response in a phrase such as "status 404", for use in a message to the user.
     pub(super) fn text(&self) -> String {
         match (self.refusal(), &self.action) {
             (Some(ABORT), _) => "a closed connection".to_owned(),

@@ -30,7 +30,7 @@ pub struct Key<O> {
 pub struct Largest<O> {
     /// The number of the owner's entries.
     pub count: usize,
-    /// The owner's oldest entry.
+    /// The key of the oldest entry of the owner that has the most entries.
     pub oldest: Key<O>,
     /// The owner's newest entry.
     pub newest: Key<O>,

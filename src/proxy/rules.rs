@@ -68,20 +68,22 @@ pub(crate) struct AppRules {
     guard: usize,
     /// The index in [`RuleTable::entries`] of this request's settings other than access control: see [`Found::values`].
     entry: usize,
-    /// The index in the rule table of the settings that apply if the response is a static HTML file. `None` if no rule
-    /// can depend on the file type.
+    /// The index in `table` of the settings that apply if the response is a static HTML file. `None` if none of the
+    /// application's rules can depend on the file type.
     html_entry: Option<usize>,
     /// The settings of the chosen backend. `None` until there is one, and for the proxy's own responses.
     backend: Option<Arc<AppSettings>>,
     /// The request's `Host`, which the `strip-path` setting needs to rewrite the response's `Location`. It is copied
     /// here because the request's head may be freed before the response arrives.
     authority: Option<Box<str>>,
-    /// The user whose password was verified. If a later route has the same name and hash, it is not verified again.
+    /// The user whose password was verified. If the request is routed again and the new route has the same user name
+    /// and password hash, the password is not verified again.
     user: Option<User>,
     /// The login server's approval of the request. It is reused if the request is routed again and the new route has
     /// the same login server.
     login: Option<Rc<auth::Login>>,
-    /// How the cache handles the response. It is kept when the request is routed again.
+    /// How the cache handles the backend's response, for example whether it stores it. This is kept when the request is
+    /// routed again.
     pub(crate) forwarding: Option<Rc<Forwarding>>,
 }
 
@@ -116,22 +118,24 @@ impl AppRules {
         self.table.below.get(entry).unwrap_or(&self.table.base)
     }
 
-    /// Returns the settings that do not depend on the chosen backend.
+    /// Returns the request's settings that are the same for every backend of its pool.
     pub(crate) fn values(&self) -> &PathValues {
         self.at(self.entry)
     }
 
-    /// Returns the settings that depend on the chosen backend.
+    /// Returns the request's settings that depend on the backend chosen for it: the headers to set, and the response
+    /// timeout.
     pub(crate) fn response(&self) -> &BackendValues {
         self.values().of_backend(self.backend.as_deref())
     }
 
-    /// Like [`Self::response`], for an HTML file that `files` serves. `None` if no rule can depend on the file type.
+    /// Like [`Self::response`], for a response that is a static HTML file. `None` if none of the application's rules
+    /// can depend on the file type.
     fn response_of_html(&self) -> Option<&BackendValues> {
         Some(self.at(self.html_entry?).of_backend(self.backend.as_deref()))
     }
 
-    /// Whether the request's path has `users` or `auth`.
+    /// Whether the request's path requires a login, by password (the setting `users`) or at a login server (`auth`).
     pub(crate) fn needs_login(&self) -> bool {
         [self.at(self.guard), self.values()].iter().any(|values| values.users.is_some() || values.auth.is_some())
     }
@@ -153,7 +157,7 @@ impl AppRules {
     }
 }
 
-/// The input of a rule of the balancer.
+/// The input of a balancer-wide request rule, such as the HTTPS redirect.
 pub(crate) struct RequestContext<'a> {
     pub(crate) client: &'a Client,
     /// The head as the client has sent it. Headers such as `X-Forwarded-For` may be forged: use `target.client`.
@@ -163,7 +167,8 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) pool: Result<&'a Pool, &'a Page>,
 }
 
-/// The input of a rule of an application, in addition to the request.
+/// The context in which an application's request rules, such as its client allowlist or rate limit, are applied to a
+/// request.
 pub(crate) struct RouteContext<'a> {
     pub(crate) client: &'a Client,
     pub(crate) pool: &'a Pool,
@@ -175,10 +180,11 @@ pub(crate) struct RouteContext<'a> {
     pub(crate) others: Option<OtherRequests<'a>>,
 }
 
-/// The input of a response rule.
+/// The input of a rule that sets response headers, such as HSTS.
 pub(crate) struct ResponseContext<'a> {
     pub(crate) client: &'a Client,
-    /// `None` if the request is malformed or has no route, or if its application has no rules.
+    /// The application's settings for the request. `None` if the request is malformed or has no route, or if its
+    /// application has no rules.
     pub(crate) rules: Option<&'a AppRules>,
     pub(crate) status: u16,
     /// The headers of the backend. Empty for the proxy's own responses.
@@ -235,7 +241,7 @@ pub(crate) async fn on_route(
 
     let password = users::apply(route, request, user).await;
     match &found.guard.auth {
-        // If some backends have `users` and others `auth`, either a valid password or the login server admits the
+        // If some backends require a password (`users`) and others a login server (`auth`), either one admits the
         // request.
         Some(server) if found.guard.users.is_none() || password.is_break() => {
             Box::pin(auth::apply(route, server, request, login)).await?;

@@ -24,9 +24,9 @@ pub struct EventsView {
 pub struct EventView {
     /// The event's sequence number on this node. It continues across upgrades and restarts.
     pub number: u64,
-    /// When it was noticed.
+    /// When this node noticed the event.
     pub at: Time,
-    /// Whether it is a change for the worse.
+    /// Whether the event is a change for the worse.
     pub bad: bool,
     /// The name of the member that the event is about.
     pub node: Option<String>,

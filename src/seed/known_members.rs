@@ -24,13 +24,15 @@ use tokio_util::sync::CancellationToken;
 /// Maximum number of addresses that are saved for each role. A node needs only one live address to join.
 const PER_ROLE_MAX: usize = 8;
 
-/// A member is forgotten when it has been missing this long from a cluster that has a balancer.
+/// A member is dropped from the saved member addresses when it has been missing this long. No member is dropped for
+/// this reason while no balancer is active, because this node may then be cut off itself.
 const FORGET_AFTER: Duration = Duration::from_secs(24 * 3600);
 
-/// How often the list is updated while the roster does not change.
+/// How often the list of known members is updated while the roster does not change.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The backoff between writes of the file. If the members keep changing, it is written once every 10 s.
+/// The backoff between writes of the file of known members. If the members keep changing, the file is written once
+/// every 10 s.
 const WRITE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(10));
 
 /// The backoff between writes is reset after this time without a write.
@@ -82,8 +84,8 @@ impl KnownMembers {
         text.lines().filter_map(|line| line.parse().ok()).take(2 * PER_ROLE_MAX).collect()
     }
 
-    /// Keeps `known` and the file up to date with the roster, until `closed` is cancelled. The caller initializes
-    /// `known` with the content of the file.
+    /// Keeps `known` and the file of known members up to date with the roster, until `closed` is cancelled. The caller
+    /// initializes `known` with the content of that file.
     pub async fn keep(
         self,
         known: watch::Sender<Vec<KnownMember>>,
@@ -93,7 +95,7 @@ impl KnownMembers {
         let mut list = MemberList::new(&known.get(), Instant::now());
         let mut writer = Writer { file: self.0, written: list.members(), recent_writes: 0, last_write: Instant::now() };
 
-        // The loop makes one more pass after it is stopped, to save the final state.
+        // The loop runs one more iteration after `closed` is cancelled, to save the final list of members.
         let mut is_running = true;
         loop {
             list.update(&roster.get_and_update(), Instant::now());
@@ -109,7 +111,7 @@ impl KnownMembers {
             let should_continue = async {
                 sleep(backoff).await;
                 if !is_written {
-                    // Retry the failed write without waiting for a change.
+                    // Writing the file has failed, so retry without waiting for the roster to change.
                     return true;
                 }
 
@@ -121,17 +123,19 @@ impl KnownMembers {
     }
 }
 
-/// Writes the file of known members, and reports a problem as long as the writes fail.
+/// Writes the file of known members, and shows a problem in the status as long as the writes fail.
 struct Writer {
     file: StateFile,
     written: Vec<KnownMember>,
-    /// The number of writes since the last gap of [`QUIET`] between two writes. It determines the backoff.
+    /// The number of consecutive writes that were less than [`QUIET`] apart. The backoff before the next write grows
+    /// with it.
     recent_writes: u32,
     last_write: Instant,
 }
 
 impl Writer {
-    /// Writes the file if `members` differ from its content. Returns how long to wait before the next call.
+    /// Writes `members` to the file of known members, unless it already has them. Returns how long to wait before the
+    /// next call.
     async fn write(&mut self, members: &[KnownMember]) -> Duration {
         if self.written == members {
             STATE_DIRECTORY.clear();
@@ -180,10 +184,12 @@ impl MemberList {
         let mut active: Vec<KnownMember> =
             others.filter_map(|member| Some(KnownMember { role: member.role?, address: member.address })).collect();
 
-        // Prefer members that are already in the list, so that the file of a large cluster seldom changes.
+        // The list has a size limit. Prefer members that are already in it, so that in a large cluster the list seldom
+        // changes and needs saving.
         active.sort_by_key(|member| !self.0.iter().any(|(known, _)| known == member));
 
-        // While no balancer is active, this node may be cut off. Count all members as seen now, so that none expires.
+        // While no balancer is active, this node may be cut off from the cluster. Count all members as seen now, so
+        // that none expires from the list.
         let has_balancer = roster.active(Role::Balancer) > 0;
         let earlier = std::mem::take(&mut self.0).into_iter();
         let earlier = earlier.map(|(member, seen)| (member, if has_balancer { seen } else { now }));

@@ -76,13 +76,15 @@ pub const OBJECTS_MAX: usize = 256;
 /// Maximum number of objects that one call of [`SeedStore::prune`] removes.
 pub const PRUNED_MAX: usize = 16;
 
-/// Maximum size of an object in a [`Collection`]. 1,000 certificates take about 5 MB, and 50,000 removals 4 MB.
+/// Maximum size of an object in a [`Collection`]. 1,000 certificates take about 5 MB, and a list of 50,000 removed
+/// backends 4 MB.
 pub const COLLECTED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Maximum number of objects that are read from a [`Collection`]. The most recently written ones are read first.
 pub const COLLECTED_OBJECTS_MAX: usize = 8;
 
-/// The name prefix for backups. A balancer that cannot parse its own object saves it under such a name.
+/// The name prefix for backups in a seed store. A balancer that cannot parse the object stored under its own name saves
+/// a copy under a name with this prefix.
 pub const UNREADABLE_PREFIX: &str = "unreadable-";
 
 /// Minimum age at which an object of a [`Collection`] can be pruned.
@@ -197,8 +199,8 @@ impl SeedStore {
         self.write_to(Collection::Seeds, &object.node, object.to_json()).await
     }
 
-    /// Removes this balancer's object, unless another run of the node (another epoch than `own.epoch`) has replaced it.
-    /// Succeeds if the object does not exist.
+    /// Removes this balancer's seed object, unless another process of the same node (one with another epoch than
+    /// `own.epoch`) has replaced it. Succeeds if the object does not exist.
     ///
     /// # Errors
     /// If the object may still be in the store.

@@ -36,8 +36,8 @@ use crate::wire::{self, Names, Open, Status};
 /// balancer requests new ones.
 const GUESTS_MAX: usize = 16;
 
-/// Maximum number of spares of a guest (a node that is not in the roster). A backend dials at most 4 unless the
-/// balancer requests more.
+/// Maximum number of idle tunnel connections from a guest (a node that is not in the roster). A backend dials at most 4
+/// unless the balancer requests more.
 const GUEST_SPARES_MAX: usize = 4;
 
 /// Maximum number of idle tunnel connections that one connect tries. It exceeds the 4 that a backend usually keeps
@@ -85,7 +85,7 @@ impl State {
     }
 }
 
-/// The cluster keys and removals that decide which nodes may have a tunnel.
+/// The cluster keys and the list of removed backends, which decide which nodes may have a tunnel.
 #[derive(Debug)]
 struct AccessRules {
     credentials: Arc<Credentials>,
@@ -285,8 +285,9 @@ impl Tunnels {
         }
     }
 
-    /// Subscribes to the set of nodes that have a tunnel. A node enters the set with its first spare. It leaves the set
-    /// when its process exits, when it is removed, or when it has had no spare for 5 s (30 s while it delivers data).
+    /// Subscribes to the set of nodes that have a tunnel. A node enters the set with its first idle tunnel connection.
+    /// It leaves the set when its process exits, when it is removed from the cluster, or when it has had no idle
+    /// connection for 5 s (30 s while it delivers data).
     #[must_use]
     pub fn connected(&self) -> watch::Receiver<Arc<HashSet<PassDigest>>> {
         self.connected.subscribe()
@@ -327,9 +328,9 @@ impl Tunnels {
         self.state.lock().is_closed
     }
 
-    /// Maintains the tunnels: requests spares from members that have none left, tracks the members' addresses, and
-    /// resets connections that a router has forgotten. `send` transmits the requests, and may lose some. Returns when
-    /// the roster's channel is closed.
+    /// Maintains the tunnels: requests idle tunnel connections from members that have none left, tracks the members'
+    /// addresses, and resets connections whose state a NAT router has lost. `send` transmits the requests, and may lose
+    /// some. Returns when the roster's channel is closed.
     pub async fn run(self: Arc<Self>, mut roster: watch::Receiver<Arc<Roster>>, send: impl Fn(Vec<SpareRequest>)) {
         let mut members = self.update_members(&roster.get_and_update());
         let mut search = tokio::time::interval(SEARCH_INTERVAL);
@@ -370,7 +371,8 @@ impl Tunnels {
             // no retry uses one.
             self.with_link(node, |link| link.record_loss(Loss::Broken, Instant::now()));
 
-            // Check again: a connection may meanwhile have begun another request, which is not safe to retry.
+            // Check again that each connection is safe to reset: it may meanwhile have begun another request, which
+            // cannot be retried.
             handles.iter().filter(|handle| handle.is_retryable()).for_each(|handle| handle.cut());
         }
     }

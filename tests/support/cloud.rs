@@ -86,7 +86,7 @@ pub struct Call {
     pub method: String,
     /// The path and the query.
     pub target: String,
-    /// The name of the server to which the request assigns the address, if it is such a request.
+    /// If the request moves the floating address, the name of the server to which it moves it.
     pub assigns: Option<String>,
 }
 
@@ -157,7 +157,7 @@ impl Cloud {
         fs::rename(new, &self.token_file).unwrap();
     }
 
-    /// Returns the value of `endpoint` in the configuration.
+    /// Returns the URL of this fake API, for the setting `lb.floating-ip.endpoint`.
     pub fn endpoint(&self) -> String {
         format!("http://{}{}", self.address, self.state().provider.base())
     }
@@ -199,7 +199,7 @@ impl Cloud {
         state.holder = Some(state.servers.iter().position(|server| server.0 == name).expect("a known server"));
     }
 
-    /// Returns the name of the server that has the address.
+    /// Returns the name of the server that has the floating address.
     pub fn holder(&self) -> Option<String> {
         let state = self.state();
         state.holder.map(|index| state.servers[index].0.clone())
@@ -332,7 +332,8 @@ impl State {
         usize::try_from(id?).ok()?.checked_sub(FIRST_SERVER_ID).filter(|index| *index < self.servers.len())
     }
 
-    /// Handles a request to assign the address. If it is accepted, a thread completes the action after `action_time`.
+    /// Handles a request to move the floating address to a server. If it is accepted, a thread completes the move after
+    /// `action_time`.
     fn assign(&mut self, shared: &Arc<Mutex<Self>>, body: &Value) -> Reply {
         let is_hetzner = self.provider == Provider::Hetzner;
         let Some(server) = self.server_in(body) else {

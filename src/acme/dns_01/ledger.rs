@@ -19,7 +19,8 @@ use scrimp_provider::dns::Values;
 
 use crate::order::ORDER_TIMEOUT;
 
-/// Time after which another balancer's ownership mark on a TXT value is stale, because its order must have timed out.
+/// Time after which an ownership TXT record (mark) that another balancer wrote for an ACME challenge is stale, because
+/// that balancer's ACME order must have timed out.
 const MARK_LIFETIME: Duration = ORDER_TIMEOUT.saturating_add(Duration::from_secs(60));
 
 /// Time from the end of an ACME order to a second cleanup of its TXT records. That cleanup is needed because a DNS
@@ -40,7 +41,7 @@ const DOMAINS_MAX: usize = 1024;
 /// `P` is a handle to a DNS provider.
 #[derive(Debug)]
 pub(super) struct Ledger<P> {
-    /// The prefix of this cluster's ownership marks: `scrimp:CLUSTER:`.
+    /// The prefix of the TXT values that mark an ACME challenge as written by this cluster: `scrimp:CLUSTER:`.
     prefix: String,
     /// The ID that identifies this balancer in its ownership TXT records (marks).
     writer: u64,
@@ -76,8 +77,8 @@ impl<P> Domain<P> {
     }
 }
 
-/// Parses an ownership mark into its writer and the challenge value that it covers, which may be empty. Returns `None`
-/// if `text` is not a mark with this `prefix`.
+/// Parses an ownership TXT value (mark) into the ID of the balancer that wrote it and the ACME challenge value that it
+/// covers, which may be empty. Returns `None` if `text` is not a mark with this `prefix`.
 fn parse_mark<'t>(prefix: &str, text: &'t str) -> Option<(u64, &'t str)> {
     let (writer, rest) = text.strip_prefix(prefix)?.split_once(':')?;
     let (_nonce, value) = rest.split_once(':')?;
@@ -105,7 +106,8 @@ impl<P: Clone> Ledger<P> {
         ledger
     }
 
-    /// Returns the text for the state file: a line `WRITER DOMAIN` for each domain.
+    /// Returns the text of the state file that lets the cleanup of TXT records continue after a restart. Each domain
+    /// has a line `WRITER DOMAIN`, where `WRITER` is this balancer's ID.
     pub(super) fn text(&self) -> String {
         self.domains.keys().map(|domain| format!("{:x} {domain}\n", self.writer)).collect()
     }
@@ -162,8 +164,8 @@ impl<P: Clone> Ledger<P> {
         dirty.map(|(domain, state)| (domain.clone(), state.provider.clone())).collect()
     }
 
-    /// Returns which of a record set's `values` must be removed, in the order of removal: challenge values before their
-    /// marks.
+    /// Returns which of the TXT `values` of `domain` must be removed, in the order of removal: ACME challenge values
+    /// first, and then the ownership values (marks) that show who wrote them.
     pub(super) fn stale(&mut self, domain: &Hostname, values: &Values, now: Instant) -> Vec<String> {
         let Some(state) = self.domains.get_mut(domain) else { return Vec::new() };
         let marks: Vec<(&String, (u64, &str))> =
@@ -208,8 +210,8 @@ impl<P: Clone> Ledger<P> {
         }
     }
 
-    /// Records that a sweep has failed, and returns the number of failures in a row. The retry uses the provider
-    /// `successor`, if one is given.
+    /// Records that a cleanup of the TXT records of `domain` has failed, and returns the number of failures in a row.
+    /// If `successor` is given, the retry uses that DNS provider instead of the previous one.
     pub(super) fn failed(&mut self, domain: &Hostname, successor: Option<P>, now: Instant) -> u32 {
         let Some(state) = self.domains.get_mut(domain) else { return 0 };
         state.provider = successor.or_else(|| state.provider.take());
@@ -242,7 +244,7 @@ mod tests {
         FOREIGN.map(str::to_owned).into()
     }
 
-    /// Begins an order that writes `value`.
+    /// Simulates the start of an ACME order: adds the challenge `value` and its ownership TXT values to `set`.
     fn order(ledger: &mut Ledger<()>, set: &mut Values, value: &str, now: Instant) {
         ledger.claim(&domain(), (), now);
         set.extend([ledger.mark(1, ""), ledger.mark(1, value), value.to_owned()]);
@@ -272,7 +274,7 @@ mod tests {
         sweep(&mut one, &mut set, now);
         assert_eq!((&set, one.dirty()), (&foreign(), Vec::new()));
 
-        // Simulate a write that takes effect only after the first sweep.
+        // Simulate a DNS write that takes effect only after the first cleanup of the TXT records.
         set.insert(one.mark(1, "a"));
         sweep(&mut one, &mut set, now + SETTLE_TIME);
         assert_eq!((set, one.text()), (foreign(), String::new()));

@@ -30,7 +30,8 @@ pub(super) struct Series {
     /// Whether the application or backend was in the routing table when the traffic counters were last read.
     #[serde(skip)]
     pub(super) is_present: bool,
-    /// The address to show to users, if the address in `key` is only the loopback alias of a tunnelled backend.
+    /// The address to show to users, if the address in `key` is only the local loopback address through which nginx or
+    /// HAProxy reaches a tunnelled backend.
     #[serde(skip)]
     pub(super) behind_alias: Option<SocketAddr>,
     /// The history for each time range in [`Range::ALL`]: 5 minutes, an hour and a day.
@@ -104,7 +105,7 @@ impl Series {
         self.minute.merge(&other.minute, ResponseTimes::add);
     }
 
-    /// Drops the steps that are too old for the time axes ending at `end`.
+    /// Drops the data points that are too old to appear in a chart that ends at `end`.
     pub(super) fn prune(&mut self, end: SystemTime) {
         for (track, range) in self.tracks.iter_mut().zip(Range::ALL) {
             track.points.prune(range.axis(), end);

@@ -1,4 +1,5 @@
-//! Converts an application in the format of `--app`, a SPEC, to the table that `[[app]]` would have.
+//! Converts the value of the flag `--app` (`NAME:PORT,key=value,...`) to the equivalent `[[app]]` table of a
+//! configuration file.
 
 use scrimp_model::redact;
 
@@ -41,7 +42,8 @@ const APP_KEYS: [&str; 30] = [
     "bandwidth",
 ];
 
-/// The settings that a rule can have. Those before `rule` in this list are also valid for the application itself.
+/// The settings that a per-path rule can have in the value of `--app`. Those before `"rule"` in this list are also
+/// valid for the application as a whole.
 const RULE_KEYS: [&str; 17] = [
     "client",
     "users",
@@ -139,14 +141,15 @@ fn entry(key: &str, node: Node) -> Entry {
     Entry { key: key.to_owned(), position: node.position.clone(), node }
 }
 
-/// The tables of an application and its rules.
+/// A parsed value of `--app`: one configuration table for the application, and one for each of its per-path rules.
 struct Spec {
     app: Table,
     rules: Vec<Table>,
 }
 
 impl Spec {
-    /// Adds one `key=value` to the last rule, or to the application before the first rule.
+    /// Adds one `key=value` of `--app` to the most recent rule, or to the application if no rule has begun yet. The key
+    /// `rule` begins a new rule.
     fn add(&mut self, key: &str, value: &str) -> Result<(), String> {
         // Accept `clients` too, because that is the key's name in files and in the log.
         let key = if key == "clients" { "client" } else { key };
@@ -167,7 +170,7 @@ impl Spec {
     }
 }
 
-/// The table of an application or of a rule.
+/// The configuration table of an application or of one of its per-path rules, as it is built from the value of `--app`.
 struct Table {
     position: SourcePosition,
     entries: Vec<Entry>,

@@ -54,7 +54,8 @@ impl Core {
         self.schedule(now, delay, Timer::Leave(0));
     }
 
-    /// Leaves foca's membership. From now on the core ignores messages.
+    /// Has foca, the SWIM library, announce that this node leaves the cluster. From now on, incoming messages are
+    /// ignored.
     pub(super) fn leave_foca(&mut self, now: Instant) {
         if self.lifecycle == Lifecycle::Left {
             return;

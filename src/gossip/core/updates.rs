@@ -18,8 +18,9 @@ use crate::keyring::Sender;
 /// enough, because balancers hear from backends at least once a second.
 const VERIFIED_FOR: Duration = Duration::from_secs(2);
 
-/// Limit for a node's epoch (its start time in Unix milliseconds) when it is only reported by others. This is the year
-/// 3084. The higher epoch wins, and a node may exceed this limit itself, so it can always override a forged one.
+/// Limit for a node's epoch (its start time in Unix milliseconds) in what other members report about it. This is the
+/// year 3084. Of two identities of a node, the one with the higher epoch wins. The node's own messages may exceed this
+/// limit, so it can always override a forged identity.
 pub(super) const HINTED_EPOCH_MAX: u64 = 1 << 45;
 
 impl Core {
@@ -103,7 +104,8 @@ impl Core {
             return false;
         }
 
-        // The remaining checks protect only balancers, and members that have just sent a message under their own key.
+        // The remaining checks apply only to updates about a balancer, or about a member that has just sent an
+        // authenticated message. Believe updates about any other member.
         let Some(peer) = self.peers.get(&id.node) else { return true };
         let is_recently_verified = peer.is_recently_verified(now);
         if !is_recently_verified && !peer.is_balancer() {
@@ -122,9 +124,9 @@ impl Core {
         has_known_entry && !declares_live_node_down
     }
 
-    /// Returns whether `id` may replace the identity that occupies the same entry in foca's member list. A member that
-    /// has just sent an authenticated message can be replaced only by its own restarted process, or by a node with the
-    /// cluster key.
+    /// Returns whether the SWIM identity `id` may replace another node's identity that has the same key in the member
+    /// list. A member that has just sent an authenticated message can be replaced only by its own restarted process, or
+    /// by a node with the cluster key.
     fn may_replace_entry(&self, now: Instant, id: &Identity) -> bool {
         let known = self.listed_identity(id.member_key());
         let owner = known.filter(|known| known.node != id.node).and_then(|known| self.peers.get(&known.node));
@@ -139,7 +141,8 @@ impl Core {
 }
 
 impl Peer {
-    /// Whether the node has just sent a message under a key that other backends do not have, and is not leaving.
+    /// Whether the peer is not leaving, and has just sent an authenticated message: one encrypted with a key other than
+    /// the one that all backends share.
     pub(super) fn is_recently_verified(&self, now: Instant) -> bool {
         self.trust.is_proved()
             && self.last_heard.is_some_and(|heard| now - heard < VERIFIED_FOR)

@@ -134,8 +134,8 @@ fn clients<'d>(server: &'d [Directive], stream: &'d [Directive]) -> Result<Clien
         return Err(line);
     }
 
-    // With `set_real_ip_from`, nginx applies the rules to the address in a PROXY protocol header. That is not
-    // translated.
+    // With `set_real_ip_from`, nginx applies `allow` and `deny` to the address in a PROXY protocol header. The
+    // migration cannot translate that, so return the line as the error.
     if !clients.is_any()
         && let Some(line) = all().find(|line| line.name == "set_real_ip_from")
     {

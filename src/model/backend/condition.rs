@@ -19,7 +19,8 @@ pub struct Condition {
     pub app_state: AppState,
     /// The reason for the backend's health.
     pub reason: HealthReason,
-    /// Time at which `app_state` or the health last changed. The steps of a drain count as one state.
+    /// Time at which `app_state` or the health last changed. Moving from one stage of a drain to the next does not
+    /// count as a change.
     pub since: Instant,
 }
 
@@ -38,7 +39,8 @@ pub struct Drain {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 #[repr(u8)]
 pub enum BackendHealth {
-    /// The backend responds, even if it is draining. Requests may wait for it.
+    /// The backend responds, even if it is draining. Its open requests keep waiting for their responses, and do not
+    /// fail over to another backend.
     #[default]
     Healthy,
     /// The backend's node responds, but the application does not respond in time. It may be working on a slow request.
@@ -70,7 +72,7 @@ pub enum HealthReason {
     NodeDown,
     /// The backend's node responds, but this balancer cannot connect to the application.
     CannotConnect {
-        /// The result of the last attempt.
+        /// Why the last attempt to connect has failed.
         failure: ConnectFailure,
         /// Whether the backend has sent data within the last second, over connections that were already open.
         is_serving: bool,

@@ -41,7 +41,8 @@ impl RoundRobin {
         Some(self.schedule[at] as usize)
     }
 
-    /// Returns the backends of the coming round in order, without moving on.
+    /// Returns the indices of the backends for one full cycle of the schedule, starting at the next turn. Does not
+    /// advance the position.
     pub(super) fn upcoming(&self) -> impl Iterator<Item = usize> {
         let length = self.schedule.len();
         let at = self.at.load(Ordering::Relaxed);
@@ -98,7 +99,8 @@ fn smooth_schedule(weights: &[u32]) -> Vec<u32> {
 /// equally spaced, and the first turns of all backends are spread over the round by multiples of the golden ratio.
 fn sorted_schedule(weights: &[u32]) -> Vec<u32> {
     const ROUND: u64 = 1 << 32;
-    /// `ROUND` divided by the golden ratio.
+    /// 2^32 (`ROUND`) divided by the golden ratio. Its multiples spread the first turns of the backends evenly over the
+    /// schedule.
     const GOLDEN_STEP: u64 = 0x9e37_79b9;
 
     let mut turns: Vec<(u64, u32)> = Vec::new();

@@ -1,5 +1,5 @@
-//! The rules for a limited backend: one whose pass lists domains. If an attacker takes it over, it must not disturb
-//! other sites.
+//! The rules for a limited backend: one whose credential (pass) allows only certain domains. If an attacker takes it
+//! over, it must not disturb other sites.
 //!
 //! - It offers only applications that are routed by its domains.
 //! - Its listen port is 80 or 443, or one that a rule of `lb.allow` lists.
@@ -28,7 +28,7 @@ pub(super) struct LimitedOffers<'a> {
     allow: &'a Allow,
     /// The ports for HTTP and HTTPS: 80 and 443, except in tests.
     web_ports: [Port; 2],
-    /// The TCP ports that balancers may have open.
+    /// The TCP ports on which balancers may be listening for clients.
     listen_ports: HashSet<Port>,
 }
 
@@ -80,8 +80,9 @@ impl<'a> LimitedOffers<'a> {
             return refuse(&format!("and lb.allow does not list port {} for that", app.listen), LIST_PORT);
         }
 
-        // A balancer does not give up a listen port for a limited application on its machine. Requests for that
-        // application would thus loop back to the balancer.
+        // The application runs on a balancer's machine, at a port on which that balancer listens. A balancer does not
+        // give up its port for a backend that is limited to certain domains, so requests for the application would loop
+        // back to the balancer.
         if self.listen_ports.contains(&app.port) && !member.is_behind_nat && map.has_balancer(ip) {
             return refuse(&format!("and {} is a listen port of the balancer on its machine", app.port), OTHER_PORT);
         }

@@ -18,18 +18,19 @@ use crate::deploy::Takeover;
 use crate::member::{Member, MemberState, NodeId, Role, Roster};
 use crate::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
 
-/// The two programs of an application during `scrimp restart --watch`.
+/// The old and the new program of an application, while both run during `scrimp restart --watch`.
 #[derive(Debug, Clone)]
 pub struct ProgramPair {
-    /// The node's announcement that the new program takes over from the old one.
+    /// The backend's announcement of the deploy: the ports of the old and the new program, and the deadline.
     pub takeover: Takeover,
-    /// The old program.
+    /// The program that the deploy replaces.
     pub old: Arc<Backend>,
-    /// The new program.
+    /// The program that the deploy has started.
     pub new: Arc<Backend>,
 }
 
-/// The endpoints and claims that result from the offers of all members, and from service discovery.
+/// The result of reading the offers of all members and the lists from service discovery: the addresses of the
+/// applications (endpoints), and the routes that they claim.
 pub(super) struct Offers {
     pub(super) endpoints: HashMap<EndpointKey, Endpoint>,
     pub(super) addresses: Addresses,
@@ -38,7 +39,8 @@ pub(super) struct Offers {
     pub(super) claims: BTreeMap<RouteKey, Claims>,
     /// The applications that claim each internal name. Internal applications are reached by name instead of by route.
     pub(super) internal: Claims,
-    /// The machines that offer each internal application. A database elects its primary from them.
+    /// The machines that offer each internal application. If the application is a database, its primary is elected from
+    /// them.
     pub(super) candidates: BTreeMap<AppName, Vec<Candidate>>,
     pub(super) refused: Vec<Refused>,
     pub(super) watched: Vec<ProgramPair>,
@@ -85,8 +87,8 @@ enum Source {
     /// The backend runs scrimp, and sends its own offer. Its credential and `lb.allow` restrict which routes it may
     /// claim.
     Gossip,
-    /// This balancer's service discovery lists the backend, with a failover priority. The balancer's own configuration
-    /// describes the application, so it may use any port, and this machine too.
+    /// This balancer's service discovery lists the backend, with a failover priority. The application comes from the
+    /// balancer's own configuration, so the backend may be at any port, even on this machine.
     Listed { priority: u16 },
 }
 
@@ -95,7 +97,8 @@ impl Source {
         matches!(self, Self::Listed { .. })
     }
 
-    /// Returns the number that is added to the application's setting `priority` for this backend.
+    /// Returns the failover priority that service discovery gives the backend, or 0 for a backend from the gossip. It
+    /// is added to the application's setting `priority`.
     fn priority(self) -> u16 {
         match self {
             Self::Gossip => 0,
@@ -121,8 +124,9 @@ struct Health {
     /// The application's reported state, except that a busy application counts as ready.
     state: AppState,
     reason: HealthReason,
-    /// Whether the node is down and is reached without the tunnel, which would authenticate it. Its address may belong
-    /// to someone else by now, so it gets no requests even if no other backend is left.
+    /// Whether the application's node is down, and is reached directly instead of through the tunnel, which would
+    /// authenticate it. Its address may belong to someone else by now, so it gets no requests even if no other backend
+    /// is left.
     is_unproved: bool,
 }
 
@@ -130,7 +134,8 @@ struct Health {
 struct OfferReader<'a> {
     allow: &'a Allow,
     limited: LimitedOffers<'a>,
-    /// Whether requests can wait for a backend: see [`PoolSettings::can_hold`](super::PoolSettings::can_hold).
+    /// Whether the proxy can hold requests until a backend is ready. nginx and HAProxy cannot: see
+    /// [`PoolSettings::can_hold`](super::PoolSettings::can_hold).
     can_hold: bool,
     /// The number of active balancers. Each enforces its share of an application's limits.
     balancers: usize,
@@ -196,8 +201,8 @@ impl OfferReader<'_> {
         }
     }
 
-    /// Adds the endpoint and the claims of one application, or refuses it. `unusable` is the reason why this balancer
-    /// cannot apply the application's settings, if there is one.
+    /// Registers the address (endpoint) of one application and its claims on routes, or refuses the application.
+    /// `unusable` is the reason why this balancer cannot apply the application's settings, if there is one.
     ///
     /// Returns the application's backend if this balancer may connect to it, whatever its state.
     fn add_app(&mut self, offered: OfferedApp<'_>, unusable: Option<Refusal>) -> Option<Arc<Backend>> {
@@ -238,7 +243,8 @@ impl OfferReader<'_> {
         backend.map(|ready| ready.backend)
     }
 
-    /// Enters an internal application in the election of a primary, if its node's pass allows the application.
+    /// Adds the node that offers an internal application to the candidates for that application's primary, if the
+    /// node's credential allows the application.
     fn add_candidate(&mut self, offered: OfferedApp<'_>) {
         let OfferedApp { member, node_name, app, state, .. } = offered;
         if self.limited.check(self.map, member, &app.as_balanced()).is_err() {
@@ -281,8 +287,8 @@ impl OfferReader<'_> {
         // Only the tunnel authenticates the backend. The address of a node that is down, such as a spot instance, may
         // soon belong to someone else, so data from that address proves nothing.
         let is_unproved = source == Source::Gossip && way.tunnel.is_none() && reported == HealthReason::NodeDown;
-        // For a backend from service discovery, a failed health check takes precedence over the fact that it responds,
-        // because its responses may be errors.
+        // A backend from service discovery that fails its health check stays unhealthy even while it responds to
+        // requests, because its responses may be errors.
         let fails_listed_check = source.is_listed() && reported.health() != BackendHealth::Healthy;
 
         let reason = if is_unproved || fails_listed_check {
@@ -297,8 +303,8 @@ impl OfferReader<'_> {
 
         // An application whose health check times out counts as ready, but with a worse health.
         let reason = match (source, reason) {
-            // The check on the application's own machine times out too, so this balancer's connect has met a full
-            // listen queue and not a firewall.
+            // The health check on the application's own machine times out too. So this balancer's connect has timed out
+            // because of a full listen queue, and not because of a firewall.
             (Source::Gossip, HealthReason::CannotConnect { failure: ConnectFailure::NoAnswer, is_serving }) => {
                 HealthReason::CannotConnect { failure: ConnectFailure::Silent, is_serving }
             }
@@ -406,7 +412,8 @@ impl OfferReader<'_> {
         self.claims.entry(key).or_default().entry(app.name.clone()).or_default()
     }
 
-    /// Reports a refused claim, unless the member is down.
+    /// Records that this balancer refuses `app` of `member`, so that the refusal is reported. Does nothing if `reason`
+    /// says that the member is down.
     fn refuse(&mut self, member: &Member, app: &App, reason: HealthReason, refusal: Refusal) {
         if reason.health() != BackendHealth::Down {
             self.refused.push(refusal.of(member.id, &app.name));
@@ -430,8 +437,8 @@ fn pair_programs(watched: &[Takeover], backends: &[(Port, AppState, Arc<Backend>
         let mut both_ways = pairs.iter().flat_map(|ProgramPair { old, new, .. }| [(old, new), (new, old)]);
         let other = both_ways.find(|(one, _)| Arc::ptr_eq(one, backend)).map(|(_, other)| Arc::clone(other));
 
-        // When the `--watch` period is over, a draining program stays paired with the other one, so that its open
-        // requests can still be retried there.
+        // When the period of `scrimp restart --watch` is over, the draining program of the deploy stays paired with the
+        // one that keeps serving, so that its open requests can still be retried there.
         if other.is_some() || !state.is_draining() {
             backend.load.set_other_program(other);
         }
@@ -440,13 +447,13 @@ fn pair_programs(watched: &[Takeover], backends: &[(Port, AppState, Arc<Backend>
     pairs
 }
 
-/// Returns the settings with which an application claims its routes. If this balancer cannot use the application, only
-/// the settings that restrict access count.
+/// Returns the settings that an application contributes to the routes that it claims. If this balancer cannot use the
+/// application, returns only the settings that restrict access.
 fn offered_settings(app: &App, is_usable: bool) -> Arc<AppSettings> {
     let mut settings = if is_usable { Arc::clone(&app.settings) } else { Arc::new(app.settings.protections()) };
     let clients = app.clients();
-    // If the default of `clients` restricts access, write it into the settings. It then protects the route like an
-    // explicit list.
+    // If the setting `clients` is unset and its default restricts access, as for plain TCP ports, store that default in
+    // the settings. It then protects the route like an explicit allowlist.
     if !clients.is_any() && settings.root.clients.is_none() {
         Arc::make_mut(&mut settings).root.clients = Some(clients);
     }

@@ -11,29 +11,32 @@ use std::time::{Duration, Instant};
 use crate::app::Offer;
 use crate::member::{NodeId, Owner, Roster};
 
-/// The capacity of a key's token bucket. It must allow for a deploy, which makes about ten changes.
+/// The capacity of the token bucket that limits how often a backend's offer can change. It must allow for a deploy,
+/// which makes about ten changes.
 const BURST: Duration = Duration::from_secs(10);
 
 /// The minimum cost of one change of an offer. The token buckets of this rate limit are measured in time.
 const CHANGE_MIN: Duration = Duration::from_millis(200);
 
-/// The cost of a changed offer is its CPU time multiplied by this factor. So the backends with one key can use at most
-/// a twentieth of a CPU.
+/// A changed offer is charged the CPU time of processing it, multiplied by this factor. So the backends that share one
+/// credential can use at most a twentieth of a balancer's CPU.
 const COST_FACTOR: u32 = 20;
 
-/// The rate limiter for changes of offers: the offers in use, and a token bucket for each backend key.
+/// Limits how often backends can change their offers. Holds the offers in use, and a token bucket for each backend
+/// credential.
 #[derive(Debug, Default)]
 pub struct OfferPace {
     in_use: HashMap<NodeId, Arc<Offer>>,
-    /// For each backend key, the time at which its token bucket is full again.
+    /// For each backend credential, the time at which its token bucket is full again.
     full_at: HashMap<Owner, Instant>,
-    /// The backend keys whose changed offers were let through, but not yet charged to their token buckets.
+    /// The backend credentials whose changed offers were let through, but not yet charged to their token buckets.
     changed: HashSet<Owner>,
 }
 
 impl OfferPace {
-    /// Rate-limits changes of offers: if the token bucket of a member's key is empty, puts its previous offer back into
-    /// `roster`. Returns when the first delayed offer will be allowed, or `None` if none is delayed.
+    /// Rate-limits changes of offers, with a token bucket for each member's credential. If a member has changed its
+    /// offer while its bucket is empty, puts its previous offer back into `roster`. Returns when the first delayed
+    /// offer will be allowed, or `None` if none is delayed.
     pub fn admit(&mut self, roster: &mut Arc<Roster>, now: Instant) -> Option<Instant> {
         self.full_at.retain(|_, full_at| *full_at > now);
 
@@ -62,9 +65,9 @@ impl OfferPace {
         due
     }
 
-    /// Takes tokens from the bucket of each backend key whose changed offer has caused the pools to be recomputed. Only
-    /// the emptiest bucket pays for the CPU time `cost`, and the others pay the minimum. So a backend is not penalized
-    /// for another one's flood of changes.
+    /// Charges the token bucket of each backend whose changed offer has caused the pools to be recomputed. Only the
+    /// emptiest bucket pays for the CPU time `cost`, and the other buckets pay the minimum. So a backend is not
+    /// penalized for another one's flood of changes.
     pub fn charge(&mut self, cost: Duration, now: Instant) {
         let payer = self.changed.iter().max_by_key(|key| self.full_at.get(*key)).copied();
         for key in self.changed.drain() {

@@ -46,14 +46,14 @@ const GONE_TEXT: &str = "the floating IP or DNS record has moved away: no new cl
 /// A handle to the task that moves this balancer's clients to other balancers when it is drained or stopped.
 pub(super) struct Handle {
     stop: CancellationToken,
-    /// How far the clients have moved to other balancers since a stop signal. `None` until the task has noticed the
-    /// signal.
+    /// The progress of moving this balancer's clients to other balancers after a stop signal. `None` until the task
+    /// that moves them has noticed the signal.
     stopping: watch::Receiver<Option<Stage>>,
     drain: watch::Receiver<Option<Drain>>,
 }
 
 impl Handle {
-    /// Returns the progress of `scrimp drain`, for the process that replaces this one.
+    /// Returns the progress of `scrimp drain`, so that the new process of an upgrade can continue the drain.
     pub(super) fn drain(&self) -> Option<Drain> {
         self.drain.get()
     }
@@ -88,7 +88,7 @@ pub(super) fn start(
     node.spawn(offering.clone().serve(app_requests, None, node.closed.clone()));
     let mut requests = Requests::new(offering.clone(), apps, node.balancers.clone());
 
-    // Continue a leave that was in progress before an upgrade.
+    // After an upgrade, continue moving the clients to other balancers if the old process had begun to.
     let old = node.old.as_ref().map(|(_, old)| old).filter(|old| old.state.is_leaving);
     let resumed = old.map(|old| Leave::resume(old.drain, ttl(&failover.settings.get()), Instant::now()));
     let leave = resumed.unwrap_or_default();
@@ -186,8 +186,9 @@ impl Task {
     }
 
     fn facts(&mut self, reaction: Option<Reaction>, others: &[OtherBalancer]) -> Facts {
-        // Hand the clients over after a termination notice even if the reaction is `KeepServing`. That may
-        // only mean that this machine's applications must stay available, and other balancers reach those too.
+        // After a cloud's termination notice, move the clients to other balancers even if this node's reaction is
+        // `KeepServing`. That reaction may only mean that this machine's applications must stay available, and other
+        // balancers can reach those too.
         let has_notice = matches!(reaction, Some(Reaction::Drain | Reaction::KeepServing));
         Facts::new(self.assignment.get_and_update(), ttl(&self.settings.get()), has_notice, &self.name, others)
     }

@@ -105,7 +105,7 @@ fn start_removals(node: &mut Node) -> removals::Handles {
     handles
 }
 
-/// A balancer that has its pools, and is starting the parts that read them.
+/// The state of a starting balancer once its pools exist. Its methods start the components that read the pools.
 struct Startup {
     node: Node,
     /// The channels that the admin API will read. Each stage of the startup adds the channels of the parts that it
@@ -285,8 +285,8 @@ impl Startup {
 /// In an upgrade, waits until this process can reach all applications that the old process could. Fails with the reason
 /// if it still cannot at the `deadline`.
 async fn wait_for_verdict(mut verdict: watch::Receiver<Verdict>, deadline: Instant) -> anyhow::Result<()> {
-    // Wait for the first verdict even past the deadline. It comes with the first pools, and without it an error could
-    // not say what is missing.
+    // Wait for the first result of the check even past the deadline. It arrives when the pools are first computed, and
+    // without it the error could not say which applications are missing.
     verdict.wait_for(Option::is_some).await?;
     let _ = timeout_at(deadline, verdict.wait_for(|verdict| *verdict == Some(Ok(())))).await;
 

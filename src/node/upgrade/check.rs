@@ -112,7 +112,8 @@ impl Offered {
         Self { apps, balancers, has_tunnel }
     }
 
-    /// Checks that each application that was ready in the old process passes its health check in the new one.
+    /// Checks during an upgrade that each application that was ready in the old process passes its health check in the
+    /// new one.
     pub(crate) fn check_health(&self, reports: &[LocalAppReport]) -> Result<(), String> {
         let is_lost = |one: &&LocalAppReport| one.state == AppState::Starting && self.apps.contains(&one.app.name);
         let Some(LocalAppReport { app, reason, .. }) = reports.iter().find(is_lost) else { return Ok(()) };
@@ -121,8 +122,9 @@ impl Offered {
         Err(format!("{} fails its health check there{reason}", app.name))
     }
 
-    /// Checks that the balancers that had the old offer have the new one, and accept a tunnel. A balancer that sends no
-    /// feedback is excused if another one has the offer, because it may have died meanwhile.
+    /// Checks during an upgrade that each balancer that had the old process's offer has received the new process's
+    /// offer, and that the tunnel works. A balancer that has not responded may have died meanwhile, so it is skipped if
+    /// another balancer has the offer.
     pub(crate) fn check_contact(&self, join: &JoinReport, lacks_tunnel: bool) -> Result<(), String> {
         let is_expected = |name: &&NodeName| join.has_offer.is_empty() || join.feedback.contains_key(*name);
         if let Some(name) = self.balancers.difference(&join.has_offer).find(is_expected) {
@@ -135,14 +137,15 @@ impl Offered {
         Ok(())
     }
 
-    /// Checks that no balancer refuses, or cannot reach, an application that worked. Do not retry after an error:
-    /// requests are already failing.
+    /// Checks that no balancer refuses, or cannot reach, an application that worked before the upgrade. After an error,
+    /// the caller must not wait and check again, because requests are already failing.
     pub(crate) fn check_feedback(&self, join: &JoinReport) -> Result<(), String> {
         self.apps.iter().find_map(|app| obstacle(join, app)).map_or(Ok(()), Err)
     }
 }
 
-/// Returns why a balancer does not serve an application.
+/// Returns a message that says which balancer has reported that it cannot serve `app`, and why. Returns `None` if none
+/// has.
 fn obstacle(join: &JoinReport, app: &AppName) -> Option<String> {
     let (balancer, problem) = join.offer_problems().find(|(_, problem)| match problem {
         OfferProblem::Refused(name, _) | OfferProblem::Unreachable(name, ..) => name == app,

@@ -36,7 +36,8 @@ const REGION: &str = "us-east-1";
 /// Interval at which the status of a change is polled. Route 53 limits an account to 5 calls a second.
 const SYNC_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Maximum number of attempts for an unconditional change that conflicts with other writers of the same set.
+/// Maximum number of attempts for an unconditional change of a DNS record set. An attempt fails if another writer
+/// changes the set at the same time.
 const ATTEMPTS_MAX: u32 = 3;
 
 pub(super) struct Route53 {
@@ -212,8 +213,8 @@ impl Route53 {
         self.change(zone, set, attempts, edit).await.map(drop)
     }
 
-    /// Reads a set and replaces it with the result of `edit`. After a conflict it starts over, for at most `attempts`
-    /// attempts in total. Returns `None` if `edit` changes nothing.
+    /// Reads a DNS record set and replaces it with the result of `edit`. If another writer has changed the set
+    /// meanwhile, starts over, for at most `attempts` attempts in total. Returns `None` if `edit` changes nothing.
     async fn change(
         &self,
         zone: &Zone,
@@ -264,8 +265,8 @@ impl Route53 {
         Ok(())
     }
 
-    /// Reads one set. The API lists the zone's sets starting at the given name, so one page has all sets of that name:
-    /// there are fewer than 20 types.
+    /// Reads one DNS record set. The API lists the zone's sets starting at the given name. A name has one set per
+    /// record type, and there are fewer than 20 types, so one page is enough.
     async fn read(&self, zone: &Zone, set: &RecordSet) -> Result<Stored, ProviderError> {
         let name = set.name();
         let page: SetPage =

@@ -11,7 +11,7 @@ use crate::http::head::Field;
 pub(crate) struct Header<'a> {
     pub(crate) name: Cow<'a, str>,
     pub(crate) value: Cow<'a, [u8]>,
-    /// Whether it replaces the backend's headers with this name. Otherwise it is added to them.
+    /// Whether this header replaces those of the same name in the backend's response. Otherwise it is added to them.
     pub(crate) replaces: bool,
 }
 

@@ -74,10 +74,11 @@ pub(crate) struct Request {
     /// Whether the request has failed on the old or the new program during `scrimp restart --watch`, and was retried on
     /// the other of the two: see `forward::fallback`.
     pub(crate) has_fallen_back: bool,
-    /// Set if the first attempt takes part in a split, in which outlier detection compares a suspect backend with a
-    /// reference.
+    /// Set if the request's first attempt is part of a traffic split, with which outlier detection compares the
+    /// responses of a suspect backend with those of a reference backend.
     pub(crate) split: Option<Box<SplitRequest>>,
-    /// Whether a backend that serves `files` has responded with 404, so that the request now tries the other backends.
+    /// Whether a backend that serves static files has responded with 404, so that the request now looks for the file at
+    /// the other backends.
     pub(crate) seeks_file: bool,
     /// Whether the response must set the sticky session cookie for its backend: see `forward::sticky`.
     pub(crate) needs_cookie: bool,
@@ -362,7 +363,7 @@ impl Request {
         self.written.authenticates_connection
     }
 
-    /// Whether a trusted proxy has sent an identity header.
+    /// Whether a trusted proxy has sent a header that identifies a logged-in user, such as `Remote-User`.
     pub(crate) fn has_identity(&self) -> bool {
         self.written.has_identity
     }

@@ -194,7 +194,8 @@ impl Dialer {
         let has_new_request = orders.requests != self.orders.requests;
         self.orders = orders;
 
-        // Verify the gossip's report that the balancer is down. If this dial fails, the balancer is declared lost.
+        // Verify the gossip's report that the balancer is down by dialing it. If that fails too, the connections to
+        // internal applications through this balancer are notified that it is dead.
         if has_gone_down && !self.relays.is_empty() {
             self.dial_up_to(1);
         }
@@ -261,7 +262,7 @@ impl Dialer {
     }
 }
 
-/// Removes and returns a spare that has received data (`true`) or was closed (`false`).
+/// Removes and returns an idle tunnel connection that has received data (`true`) or was closed (`false`).
 fn poll_spares(spares: &mut VecDeque<Spare>, cx: &mut Context<'_>) -> Poll<(Spare, bool)> {
     // Poll the newest spare first, because that is the one that the balancer uses next.
     let ready = spares.iter_mut().enumerate().rev().find_map(|(index, spare)| {

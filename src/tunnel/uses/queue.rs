@@ -1,8 +1,8 @@
-//! Limits how many connections of programs are opened at once.
+//! Limits how many connections from local programs to an internal application are opened through the tunnel at once.
 //!
-//! A connection pool may open hundreds of connections. In parallel, their handshakes would saturate a slow link or CPU.
-//! Each would then be late, and be repeated at the next balancer. The visitors' connections through the tunnel would
-//! time out behind them.
+//! A program's connection pool may open hundreds of connections. In parallel, their handshakes would saturate a slow
+//! link or CPU. Each would then be late, and be repeated at the next balancer. The visitors' connections through the
+//! tunnel would time out behind them.
 
 use std::time::Duration;
 
@@ -32,15 +32,15 @@ const QUEUED_MAX: Duration = Duration::from_secs(30);
 /// wait.
 const CLOSED_MAX: Duration = Duration::from_secs(1);
 
-/// The state of the program's end of a connection.
+/// The state of a local program's end of its connection to an internal application, while that connection is queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Program {
     /// The program still has the connection open, so it would notice if the node gave up and reset it.
     Waits,
     /// The program has closed the connection, and has left no unread data.
     LeftNothing,
-    /// The program has sent data and closed the connection. The data is not forwarded yet, but the program believes
-    /// that it was delivered.
+    /// The local program has sent data and closed the connection. The data is not forwarded yet, but the program
+    /// believes that it was delivered.
     LeftData,
 }
 
@@ -57,8 +57,9 @@ impl Queue {
         Self { turns: Semaphore::new(OPENING_MAX), last_success: SharedTime::default() }
     }
 
-    /// Waits for a turn, and calls `open` with the deadline for new attempts. Returns `None` if `open` fails, or after
-    /// [`QUEUED_MAX`] without a turn, or after [`CLOSED_MAX`] if the program has closed the connection without data.
+    /// Waits for a local program's connection to get its turn in the queue, and calls `open` with the deadline for new
+    /// attempts to reach a balancer. Returns `None` if `open` fails, or after [`QUEUED_MAX`] without a turn, or after
+    /// [`CLOSED_MAX`] if the program has closed the connection without data.
     ///
     /// The deadline is [`WAIT_MAX`] after the connection's arrival or the queue's last success, whichever is later. If
     /// the program has closed the connection with unread data, giving up would lose that data. The connection then

@@ -93,8 +93,8 @@ fn is_ordinary(bytes: &[u8]) -> bool {
             "host" if value.split('.').all(is_plain_label) => host_headers += 1,
             "content-length" if may_have_body && is_short_number(value) => length_headers += 1,
             "transfer-encoding" if may_have_body && value == "chunked" => length_headers += 1,
-            // The proxy has special rules for these headers, which this function does not model. So do not require that
-            // it accepts such a request.
+            // The proxy has special rules for these headers, which this function does not model. So the proxy may
+            // reject such a request without that being a bug.
             "host" | "content-length" | "transfer-encoding" | "expect" | "connection" | "upgrade" => return false,
             _ if name.starts_with(['c', 't']) => return false,
             _ if name.is_empty() || !name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'-') => return false,

@@ -1,5 +1,5 @@
-//! Memory accounting on three levels: a [`Charge`] for each holder, an [`Account`] for each connection, and a
-//! [`Ledger`] for each worker. They all stay on their worker's thread.
+//! Memory accounting on three levels: a [`Charge`] for each request or buffer, an [`Account`] for each connection, and
+//! a [`Ledger`] for each worker. They all stay on their worker's thread.
 
 use std::cell::{Cell, OnceCell};
 use std::net::IpAddr;
@@ -31,7 +31,7 @@ impl Ledger {
         Rc::new(Self { budget: Arc::clone(budget), bytes: Cell::new(0), reported: Cell::new(0) })
     }
 
-    /// Reports the worker's exact memory usage to the budget.
+    /// Reports this worker thread's exact memory usage to the budget that all workers share.
     #[cold]
     pub(crate) fn report(&self) {
         self.budget.report(self.reported.replace(self.bytes.get()), self.bytes.get());
@@ -119,19 +119,20 @@ impl Account {
         self.usage.is_evicted.load(Relaxed)
     }
 
-    /// Returns how many more bytes the connections from this client's IP address may allocate for memory that they
-    /// could do without.
+    /// Returns how many more bytes the connections from this client's IP address may allocate for optional purposes.
     pub(crate) fn spare(&self) -> usize {
         let held = self.share().bytes.load(Relaxed);
         self.ledger.budget.allowance().saturating_sub(held)
     }
 
-    /// Whether the client's address has so little [spare](Self::spare) memory that it should give some back.
+    /// Whether the connections from this client's IP address should release some memory, because less than a quarter of
+    /// their allowance is [left](Self::spare).
     pub(crate) fn is_short(&self) -> bool {
         self.spare() < self.ledger.budget.allowance() / 4
     }
 
-    /// See [`Budget::is_crowded`].
+    /// Whether so much of the memory budget is in use that idle connections should release memory: see
+    /// [`Budget::is_crowded`].
     pub(crate) fn is_budget_crowded(&self) -> bool {
         self.ledger.budget.is_crowded()
     }
@@ -184,7 +185,8 @@ impl Drop for Account {
     }
 }
 
-/// The memory of one holder, such as a request or a buffer. It counts against the budget until the charge is dropped.
+/// The memory that one object, such as a request or a buffer, uses. It counts against the proxy's memory budget until
+/// this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Charge {
     account: Rc<Account>,
@@ -192,7 +194,7 @@ pub(crate) struct Charge {
 }
 
 impl Charge {
-    /// Changes the number of bytes.
+    /// Changes the number of bytes that this charge counts against the memory budget.
     #[inline]
     pub(crate) fn set(&self, bytes: usize) {
         if self.bytes.get() != bytes {

@@ -1,4 +1,4 @@
-//! The errors of temporary files, and the problem that reports them to the operator.
+//! The errors of the temporary files that buffer large bodies, and how the status reports them to the operator.
 
 use std::io;
 use std::path::Path;
@@ -20,16 +20,18 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// Why a temporary file cannot take more bytes.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FileError {
-    /// The body alone is larger than all files together may be.
+    /// This one body exceeds the limit on the total size of all temporary files.
     #[error("the body is larger than lb.temporary-files.max-size")]
     TooLarge,
-    /// The files have reached their maximum total size, and no file of another address can be evicted.
+    /// The temporary files have reached their maximum total size, and no file of a client with another IP address can
+    /// be evicted to make room.
     #[error("the temporary files have reached lb.temporary-files.max-size")]
     Full,
     /// Like [`Self::Full`], but the limit is the file system's.
     #[error("the file system has too little free space")]
     DiskFull,
-    /// No file descriptor is left, and no file of another address can be evicted.
+    /// No file descriptor is left, and no temporary file of a client with another IP address can be evicted to free
+    /// one.
     #[error("no file descriptor is left for a temporary file")]
     NoDescriptor,
     /// The file was evicted to make room for a request from another address.
@@ -56,7 +58,8 @@ impl FileError {
     }
 }
 
-/// Shows the latest of `failures` as a problem, and clears it after [`PROBLEM_TIME`] without a new one.
+/// Shows the latest of `failures` as a problem in the node's status, and clears it after [`PROBLEM_TIME`] without a new
+/// failure.
 pub(super) async fn report(mut failures: watch::Receiver<Option<Problem>>) {
     while failures.changed().await.is_ok() {
         loop {

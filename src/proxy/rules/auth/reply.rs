@@ -133,7 +133,7 @@ impl Downstream for Reply {
         Poll::Ready(Ok(()))
     }
 
-    /// Never times out, because the caller has one timeout for the whole attempt.
+    /// Never times out, because the caller has one timeout for the whole request to the login server.
     fn poll_deadline(&mut self, _: &mut Context<'_>, _: Instant) -> Poll<()> {
         Poll::Pending
     }

@@ -28,21 +28,21 @@ pub(crate) struct Turn {
     pub(crate) header_blocks: usize,
     /// Number of requests in progress.
     pub(crate) open: usize,
-    /// Memory of the read buffers that the HPACK table keeps alive.
+    /// Memory of the read buffers that cannot be freed, because entries of the HPACK table still refer to them.
     pub(crate) pinned_bytes: usize,
-    /// Whether the proxy accepts no requests, so that they wait in `h2`.
+    /// Whether the proxy has paused accepting this connection's requests, so that they wait inside the `h2` crate.
     pub(crate) is_paused: bool,
     /// Whether a header block is incomplete.
     pub(crate) is_in_block: bool,
-    /// Whether the client accepts no bytes, so that heads of responses wait in `h2`.
+    /// Whether writing to the client is blocked, so that response heads pile up inside the `h2` crate.
     pub(crate) is_blocked: bool,
 }
 
-/// The response heads that were queued in `h2` since everything was last written.
+/// The response heads that were queued in the `h2` crate since writing to the client became blocked.
 #[derive(Clone, Copy, Default)]
 struct UnsentHeads {
     count: usize,
-    /// Memory of the largest head.
+    /// Memory of the largest unsent response head.
     largest_bytes: usize,
 }
 
@@ -51,9 +51,10 @@ pub(crate) struct Footprint {
     charge: Charge,
     /// The most memory that one header block can take.
     block_bytes: usize,
-    /// The peak number of frames plus streams that `h2` has held at the same time.
+    /// The peak number of frames plus streams that the `h2` crate has held for this connection at the same time.
     entries: Cell<usize>,
-    /// Number of header blocks that may wait in `h2`.
+    /// Upper bound for the number of request header blocks that the `h2` crate holds, and that the proxy has not
+    /// accepted yet.
     blocks: Cell<usize>,
     /// Number of requests that were accepted during the current poll of the connection's task.
     accepted: Cell<usize>,
