@@ -152,7 +152,8 @@ async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Unpin, router: R
     let busy = Arc::new(tokio::sync::Mutex::new(()));
     let router = TowerToHyperService::new(router);
     let service = service_fn(|request: Request<Incoming>| {
-        // A request with a body does not postpone the timeout, because the client may never finish sending it.
+        // `CONNECTION_TIMEOUT` waits for a request in progress, but not for one with a body, because the client may
+        // never finish sending that.
         let is_complete = request.body().is_end_stream();
         let response = router.call(request);
         let busy = Arc::clone(&busy);

@@ -161,8 +161,9 @@ impl Https {
             route.domain.as_ref().map_or(!certificates.names.is_empty(), |name| certificates.covers(name))
         };
 
-        // To see whether any site needs HTTPS, look at the routes of port 443. While a local application uses that
-        // port, look at those of port 80 instead, because they are then not copied to port 443.
+        // Automatic HTTPS copies a site's routes from port 80 to port 443, so the sites that need HTTPS normally show
+        // up at port 443. No copies are made while a local application occupies port 443. In that case, look for the
+        // sites with a certificate at port 80.
         let is_reserved = pools.local_ports.contains_key(&(HTTPS_PORT, IpProtocol::Tcp));
         let listen = if is_reserved { HTTP_PORT } else { HTTPS_PORT };
         let mut routes =

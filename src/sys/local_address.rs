@@ -26,7 +26,8 @@ pub fn source_for(target: SocketAddr) -> io::Result<IpAddr> {
 /// that same address.
 #[must_use]
 pub fn is_local(ip: IpAddr) -> bool {
-    // Check loopback separately: packets to addresses such as 127.0.0.2 have the source 127.0.0.1.
+    // An address is local if the kernel would send packets to it from that same address. Loopback needs its own check,
+    // because packets to 127.0.0.2 have the source 127.0.0.1.
     ip.is_loopback() || source_for(SocketAddr::new(ip, DISCARD_PORT)).is_ok_and(|source| source == ip)
 }
 

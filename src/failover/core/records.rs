@@ -194,8 +194,9 @@ impl Name {
         gone.is_some() && !set.addresses.is_empty() && detector.note_loss(read_at, now)
     }
 
-    /// Returns the DNS record set that clients will use after a record is removed from `set`. That is `set` itself if a
-    /// ready balancer has an address of its IP family, and otherwise the A records.
+    /// Returns the DNS record set that clients will use after a record is removed from `set`. If a ready balancer can
+    /// still serve the IP family of `set`, that is `set` itself. Otherwise it is the set of A records, because clients
+    /// fall back to IPv4 when a name has no AAAA record left.
     fn fallback<'a>(&'a self, set: &'a Set, detector: &Detector) -> &'a Set {
         let is_served = set.has_successor(detector) || (detector.is_ready() && set.own(detector).next().is_some());
         let [ipv4, _] = &self.sets;

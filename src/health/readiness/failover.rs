@@ -42,7 +42,7 @@ pub struct FailoverFacts {
     /// The addresses at which this balancer's latest probe has reached another balancer. Each has that balancer's name,
     /// and the time since which it has been reachable.
     pub reached: BTreeMap<SocketAddr, (NodeName, Instant)>,
-    /// Whether the last call to the API of the DNS or floating IP provider got no response.
+    /// Whether this balancer seems unable to reach the API of its DNS or floating IP provider.
     pub misses_provider: bool,
 }
 

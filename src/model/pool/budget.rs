@@ -50,8 +50,9 @@ pub(super) struct Prices {
     network: usize,
     /// The bytes of memory that a balancer needs for each byte of a name, a path or a header in an offer.
     byte: usize,
-    /// The memory for the counters of one rate limit in nginx or HAProxy, in bytes. `None` stands for the built-in
-    /// proxy, which has one table for all rate limits, and does not copy pools for each host.
+    /// The memory for the counters of one rate limit in nginx or HAProxy, in bytes. It is `None` in the prices of the
+    /// built-in proxy, which has one table for all rate limits. Other calculations use that to tell the two modes
+    /// apart.
     zone: Option<usize>,
     /// The memory for the copy of the CA bundle in each nginx block that verifies its backends, in bytes: see
     /// [`PoolSettings::copies_ca_bundle`](super::PoolSettings::copies_ca_bundle).

@@ -247,8 +247,8 @@ impl Retries {
         // The rest of this function applies only if an earlier attempt failed and this one got a response.
         let (Some(_), Ok(end)) = (&self.failed, result) else { return };
 
-        // A successful retry is refunded to the retry budget, but not if it got another 404: requests for a file that
-        // no backend has must use up the budget.
+        // Refund a retry that got a response to the retry budget. A 404 for a static file is retried on other backends,
+        // and is not refunded if it gets a 404 again: requests for a file that no backend has must use up the budget.
         let retries = self.attempts.received() + usize::from(self.lacks_file);
         if retries > 0 && !attempt.lacks_file {
             attempt.lease.backend().load.app().refund_retries(retries);

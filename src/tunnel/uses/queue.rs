@@ -35,7 +35,8 @@ const CLOSED_MAX: Duration = Duration::from_secs(1);
 /// The state of a local program's end of its connection to an internal application, while that connection is queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Program {
-    /// The program still has the connection open, so it would notice if the node gave up and reset it.
+    /// The program still has its connection to the local port open. It would notice the reset if the node gave up on
+    /// reaching the internal application.
     Waits,
     /// The program has closed the connection, and has left no unread data.
     LeftNothing,
