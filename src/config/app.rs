@@ -19,7 +19,9 @@ use scrimp_health::{Check, CheckOptions};
 use scrimp_model::app::{
     App, AppLimits, AppSettings, AppState, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Transport,
 };
-use scrimp_model::name::{AppName, DomainPattern, HTTP_PORT, PathPrefix, Port, ProgramName, SmokePath, Weight};
+use scrimp_model::name::{
+    AppName, DomainPattern, HTTP_PORT, PathPrefix, Port, ProgramName, SiteName, SmokePath, Weight,
+};
 use scrimp_model::tunnel::{INTERNAL_LISTEN, SOCKET_PORT};
 pub(super) use spec::{BOOLEAN_KEYS, INTEGER_KEYS, spec_table};
 
@@ -37,6 +39,8 @@ pub struct AppConfig {
     pub has_auto_port: bool,
     /// The program that serves the application, if scrimp runs it.
     pub program: Option<ProgramName>,
+    /// The site whose file has the application. `None` for the main file, a flag or a container's label.
+    pub site: Option<SiteName>,
     /// The address that health checks and the tunnel connect to, at the application's port. With `None`, the node
     /// tries the loopback addresses and its own address.
     pub address: Option<IpAddr>,
@@ -181,6 +185,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<PositionedApp> {
         app,
         has_auto_port,
         program: program?,
+        site: None,
         address: address?,
         socket: socket?,
         health: health.check,

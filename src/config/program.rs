@@ -279,6 +279,7 @@ impl ProgramTables {
 
         for ((position, app), default_owner) in apps.iter_mut().zip(default_owners) {
             let site = site_at(sites, position);
+            app.site = site.map(|site| site.name.clone());
             if let Some(files) = &mut app.files {
                 files.release = site.and_then(Site::release_name);
             }
