@@ -34,6 +34,7 @@ mod cluster {
 /// Applications and nodes that start, stop and are replaced.
 mod deploy {
     mod accidents;
+    mod campaign;
     mod departures;
     mod drain;
     mod graceful;

@@ -1,0 +1,200 @@
+//! The clusters of a campaign, and their steps. This module does no I/O.
+
+use std::fmt;
+
+use fastrand::Rng;
+use support::site::Mode::{self, Haproxy, Nginx, Proxy};
+
+use super::changes::{self, Change, Quality};
+
+/// The number of steps of each of the 16 clusters in the long tier, which makes 304 in all.
+const FULL_STEPS: usize = 19;
+/// The number of steps of each of the 5 clusters in `tests/run`.
+const SHORT_STEPS: usize = 3;
+
+/// The kind of a site.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    AutoPort,
+    FixedPort,
+    Files,
+    Php,
+}
+
+/// The parts of a cluster that no step changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Setup {
+    pub(super) kind: Kind,
+    pub(super) balancers: [Mode; 2],
+}
+
+impl Setup {
+    fn all() -> Vec<Self> {
+        let kinds = [Kind::AutoPort, Kind::FixedPort, Kind::Files, Kind::Php];
+        let pairs = [[Proxy, Proxy], [Proxy, Nginx], [Proxy, Haproxy], [Nginx, Haproxy]];
+        kinds.into_iter().flat_map(|kind| pairs.map(|balancers| Self { kind, balancers })).collect()
+    }
+
+    /// Returns the first step of this cluster, if it has a fixed one. These are the deploys that a short run must not
+    /// miss, because each can break a whole site while it passes the health check.
+    fn first_step(self) -> Option<Step> {
+        let deploy = |quality, text| Some(Step::deploy(Change::find(quality, text)));
+        match (self.kind, self.balancers) {
+            (Kind::AutoPort, [Proxy, Nginx]) => {
+                Some(Step { fault: Some(Fault::CannotReload(1)), ..Step::deploy(Change::NONE) })
+            }
+            (Kind::Files, [Proxy, Haproxy]) => deploy(Quality::Broken, changes::MISSING_INDEX),
+            (Kind::Php, [Nginx, Haproxy]) => deploy(Quality::Broken, changes::REDIRECT_TO_ITSELF),
+            (Kind::AutoPort, [Proxy, Proxy]) => deploy(Quality::Wrong, changes::UNKNOWN_CANONICAL),
+            (Kind::FixedPort, [Proxy, Nginx]) => deploy(Quality::Broken, changes::MISSING_CART),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for Setup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} behind {:?} and {:?}", self.kind, self.balancers[0], self.balancers[1])
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    Deploy,
+    Restart,
+}
+
+/// A fault of the balancer with this index. It begins before a step's command, and ends after it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    /// All processes of the machine are killed, so the backend still takes the balancer for alive.
+    Down(usize),
+    /// Another file of nginx or HAProxy has a syntax error. The running server keeps serving.
+    CannotReload(usize),
+}
+
+impl Fault {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Down(_) => "down",
+            Self::CannotReload(_) => "cannot reload",
+        }
+    }
+}
+
+/// One command.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Step {
+    pub(super) action: Action,
+    pub(super) change: Change,
+    pub(super) fault: Option<Fault>,
+    /// Whether the command gets `--watch`, if the site allows that.
+    pub(super) is_watched: bool,
+}
+
+impl Step {
+    pub(super) fn deploy(change: Change) -> Self {
+        Self { action: Action::Deploy, change, fault: None, is_watched: false }
+    }
+
+    /// Returns whether the command must exit with 0. A balancer that is down does not block a deploy.
+    pub(super) fn must_succeed(self) -> bool {
+        self.change.quality == Quality::Good && !matches!(self.fault, Some(Fault::CannotReload(_)))
+    }
+
+    fn fits(self, setup: Setup) -> bool {
+        // A restart does not restore changed files. So only an old program that keeps running, and has its code in
+        // memory, survives the restart of a broken one.
+        let fits_kind = match (self.action, self.change.quality) {
+            (Action::Deploy, _) => true,
+            (Action::Restart, Quality::Good) => setup.kind != Kind::Files,
+            (Action::Restart, _) => setup.kind == Kind::AutoPort,
+        };
+        fits_kind && self.change.fits(setup)
+    }
+
+    /// Adds a watch or a fault to some steps. Good releases get most faults, because others rarely reach a balancer.
+    fn with_random_conditions(self, setup: Setup, random: &mut Rng) -> Self {
+        let index = random.usize(..2);
+        let can_fail_to_reload = setup.balancers[index] != Proxy;
+        let fault = if can_fail_to_reload && random.u8(..3) > 0 { Fault::CannotReload } else { Fault::Down };
+
+        let fault_percent = if self.change.quality == Quality::Good { 50 } else { 15 };
+        let has_fault = random.u8(..100) < fault_percent;
+        Self { fault: has_fault.then(|| fault(index)), is_watched: random.u8(..100) < 15, ..self }
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} {:?} `{}`", self.action, self.change.quality, self.change.text)?;
+        if self.is_watched {
+            write!(f, ", watched")?;
+        }
+        if let Some(fault @ (Fault::Down(index) | Fault::CannotReload(index))) = self.fault {
+            write!(f, ", lb{} {}", index + 1, fault.name())?;
+        }
+        Ok(())
+    }
+}
+
+/// A cluster and its steps.
+pub(super) struct Plan {
+    pub(super) setup: Setup,
+    pub(super) steps: Vec<Step>,
+}
+
+/// Returns each step once, without faults.
+fn all_steps() -> Vec<Step> {
+    let changes = [Quality::Good, Quality::Broken, Quality::Wrong].into_iter().flat_map(Change::all);
+    let broken = [changes::ERROR_ON_EACH_PAGE, changes::MISSING_CART, changes::REDIRECT_TO_ITSELF];
+    let restarted = broken.map(|text| Change::find(Quality::Broken, text)).into_iter().chain([Change::NONE; 8]);
+
+    let restarts = restarted.map(|change| Step { action: Action::Restart, ..Step::deploy(change) });
+    changes.map(Step::deploy).chain(restarts).collect()
+}
+
+/// Fills each plan up to `length` steps. Deals them like cards from a shuffled deck, so that a long campaign has each
+/// change at least once.
+fn deal(mut plans: Vec<Plan>, length: usize, seed: u64) -> Vec<Plan> {
+    let mut random = Rng::with_seed(seed);
+    let mut deck = Vec::new();
+
+    while plans.iter().any(|plan| plan.steps.len() < length) {
+        let Some(step) = deck.pop() else {
+            deck = all_steps();
+            random.shuffle(&mut deck);
+            continue;
+        };
+
+        let has_room = |plan: &&mut Plan| plan.steps.len() < length && step.fits(plan.setup);
+        let takers: Vec<&mut Plan> = plans.iter_mut().filter(has_room).collect();
+        if let Some(plan) = random.choice(takers) {
+            plan.steps.push(step.with_random_conditions(plan.setup, &mut random));
+        }
+    }
+    plans
+}
+
+/// Returns a plan for each setup, with only its fixed first step.
+fn beginnings() -> impl Iterator<Item = Plan> {
+    Setup::all().into_iter().map(|setup| Plan { setup, steps: Vec::from_iter(setup.first_step()) })
+}
+
+pub(super) fn short(seed: u64) -> Vec<Plan> {
+    deal(beginnings().filter(|plan| !plan.steps.is_empty()).collect(), SHORT_STEPS, seed)
+}
+
+pub(super) fn full(seed: u64) -> Vec<Plan> {
+    deal(beginnings().collect(), FULL_STEPS, seed)
+}
+
+/// Returns a plan for each setup, with all changes that contain `text`.
+pub(super) fn matching(text: &str) -> Vec<Plan> {
+    let mut steps = all_steps();
+    steps.retain(|step| step.change.text.contains(text));
+    assert!(!steps.is_empty(), "no change in changes.rs contains {text}");
+
+    let plan = |setup| Plan { setup, steps: steps.iter().copied().filter(|step| step.fits(setup)).collect() };
+    Setup::all().into_iter().map(plan).collect()
+}
