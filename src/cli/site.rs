@@ -50,6 +50,10 @@ impl Change<'_> {
 
 pub(super) async fn deploy(args: &args::Deploy) -> Result<(), ExitReason> {
     let name = begin(&args.name)?;
+    if args.check_directory {
+        return release::check_directory(&args.directory).map_err(invalid);
+    }
+
     let (directory, mut site) = release::read(&name, &args.directory).map_err(invalid)?;
     let given = args.variables.as_deref().map(release::read_variables).transpose().map_err(invalid)?;
 

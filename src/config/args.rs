@@ -639,6 +639,9 @@ pub struct Deploy {
     /// How long to wait for a new program to respond, and then for open requests to finish
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
     pub deadline: Duration,
+    /// Deploy nothing: only check that no other user than root can change DIR, which need not exist yet
+    #[arg(long, conflicts_with_all = ["variables", "watch", "deadline", "command"])]
+    pub check_directory: bool,
     /// A migration: it runs before the restarts, with the settings of the new release's first program
     #[arg(last = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
     pub command: Vec<OsString>,

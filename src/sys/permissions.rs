@@ -5,12 +5,21 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Access, Mode, access};
+use rustix::fs::{Access, Mode, access, lgetxattr};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
 /// Maximum number of path components to visit, which stops a loop of links. A path of `PATH_MAX` bytes has no more.
 const PARTS_MAX: usize = 2048;
+
+/// The extended attribute with the POSIX ACL of a file or directory: see `acl(5)`.
+const ACCESS_ACL: &str = "system.posix_acl_access";
+
+/// The extended attribute with the ACL that the new entries of a directory inherit.
+const DEFAULT_ACL: &str = "system.posix_acl_default";
+
+/// Maximum size of an extended attribute on Linux (`XATTR_SIZE_MAX`).
+const ATTRIBUTE_BYTES_MAX: usize = 65_536;
 
 /// The users that must not be able to change a path.
 #[derive(Debug, Clone, Copy)]
@@ -23,37 +32,95 @@ pub enum Untrusted {
     /// No user but root and the members of root's group may be able to replace the checked file or write to it. Links
     /// that root owns count as safe.
     Others,
+    /// Like [`Self::Others`], for a path at which root is about to create files. A sticky directory is unsafe too,
+    /// because another user can create an entry there first. So is a default ACL that would let another user write to
+    /// the new files.
+    OthersInNewFiles,
 }
 
-/// Returns whether a file or directory is writable by all users, or by a group other than root's. Root's group is
-/// exempt because `git archive` makes files group-writable.
-#[must_use]
-pub fn is_writable_by_others(metadata: &Metadata) -> bool {
+/// Returns whether a file or directory is writable by all users, by a group other than root's, or by a user or group
+/// in its POSIX ACL. Root's group is exempt because `git archive` makes files group-writable.
+///
+/// # Errors
+/// If the ACL cannot be read.
+pub fn is_writable_by_others(path: &Path, metadata: &Metadata) -> io::Result<bool> {
     let is_world_writable = metadata.mode() & 0o002 != 0;
     let is_group_writable = metadata.mode() & 0o020 != 0;
-    is_world_writable || (is_group_writable && metadata.gid() != 0)
+    if is_world_writable || (is_group_writable && metadata.gid() != 0) {
+        return Ok(true);
+    }
+
+    // If a file has an ACL, the group's bits of its mode are the ACL's mask, which limits the users and groups in it.
+    Ok(is_group_writable && acl_lets_others_write(&read_acl(path, ACCESS_ACL)?, metadata.gid()))
+}
+
+/// Returns the ACL in the extended attribute `name`. It is empty if the file has none.
+fn read_acl(path: &Path, name: &str) -> io::Result<Vec<u8>> {
+    let mut acl = vec![0; ATTRIBUTE_BYTES_MAX];
+    let length = match lgetxattr(path, name, acl.as_mut_slice()) {
+        Err(Errno::NODATA | Errno::NOTSUP) => 0,
+        length => length?,
+    };
+
+    acl.truncate(length);
+    Ok(acl)
+}
+
+/// Returns whether an entry of `acl` grants write permission to anyone but the owner, root and root's group.
+/// `owning_group` is the group of the file. Ignores the ACL's mask.
+///
+/// The format is that of `linux/posix_acl_xattr.h`: a header of 4 bytes, and entries with a tag, permissions and an id.
+fn acl_lets_others_write(acl: &[u8], owning_group: u32) -> bool {
+    const OWNER: u16 = 0x01;
+    const NAMED_USER: u16 = 0x02;
+    const OWNING_GROUP: u16 = 0x04;
+    const NAMED_GROUP: u16 = 0x08;
+    const MASK: u16 = 0x10;
+    const WRITE: u16 = 0x02;
+
+    acl.get(4..).unwrap_or_default().chunks_exact(8).any(|entry| {
+        let tag = u16::from_le_bytes([entry[0], entry[1]]);
+        let permissions = u16::from_le_bytes([entry[2], entry[3]]);
+        let id = u32::from_le_bytes([entry[4], entry[5], entry[6], entry[7]]);
+
+        let is_for_others = match tag {
+            OWNER | MASK => false,
+            NAMED_USER | NAMED_GROUP => id != 0,
+            OWNING_GROUP => owning_group != 0,
+            _ => true,
+        };
+        is_for_others && permissions & WRITE != 0
+    })
 }
 
 impl Untrusted {
-    fn can_change(self, part: &Path, metadata: &Metadata) -> bool {
-        // Write permission on a sticky directory such as /tmp is harmless: only the owner of an entry can replace it.
+    fn can_change(self, part: &Path, metadata: &Metadata) -> io::Result<bool> {
+        // Write permission on a sticky directory such as /tmp does not endanger its existing entries: only the owner of
+        // an entry can replace it.
         let is_sticky = metadata.is_dir() && Mode::from_raw_mode(metadata.mode()).contains(Mode::SVTX);
 
-        match self {
+        Ok(match self {
             Self::ThisUser => {
                 let is_writable = !is_sticky && !metadata.is_symlink() && access(part, Access::WRITE_OK).is_ok();
                 metadata.uid() == geteuid().as_raw() || is_writable
             }
             Self::Others => {
-                let is_writable = !is_sticky && !metadata.is_symlink() && is_writable_by_others(metadata);
+                let is_writable = !is_sticky && !metadata.is_symlink() && is_writable_by_others(part, metadata)?;
                 metadata.uid() != 0 || is_writable
             }
+            Self::OthersInNewFiles => {
+                let is_writable = !metadata.is_symlink() && is_writable_by_others(part, metadata)?;
+                let opens_new_files =
+                    metadata.is_dir() && acl_lets_others_write(&read_acl(part, DEFAULT_ACL)?, metadata.gid());
+                metadata.uid() != 0 || is_writable || opens_new_files
+            }
             Self::AllButRoot => {
+                // The mode also covers an ACL, which can only grant write permission if the group's write bit is set.
                 let is_shared = !is_sticky && metadata.is_dir() && metadata.mode() & 0o022 != 0;
                 let is_link = metadata.is_symlink() || (metadata.is_file() && metadata.nlink() > 1);
                 metadata.uid() != 0 || is_shared || is_link
             }
-        }
+        })
     }
 }
 
@@ -74,7 +141,7 @@ pub fn changeable_part(path: &Path, untrusted: Untrusted) -> io::Result<Option<P
         rest = names.as_path().to_owned();
 
         let metadata = part.symlink_metadata()?;
-        if untrusted.can_change(&part, &metadata) {
+        if untrusted.can_change(&part, &metadata)? {
             return Ok(Some(part));
         }
 

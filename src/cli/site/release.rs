@@ -2,9 +2,9 @@
 //! which user.
 
 use std::fs::{self, File, Metadata};
-use std::io::{self, Read};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use scrimp_config::SiteFile;
@@ -17,14 +17,7 @@ pub(super) fn read(name: &SiteName, directory: &Path) -> anyhow::Result<(String,
     check_protected(&directory.join("scrimp.toml"))?;
     let directory = directory.canonicalize()?;
     let shown = directory.to_str().with_context(|| format!("{} is not UTF-8: rename it", directory.display()))?;
-
-    if let Some(part) = find_writable(&directory).with_context(|| format!("cannot read all of {shown}"))? {
-        bail!(
-            "another user than root can change {}: run `chown -R root: {shown}` and `chmod -R go-w {shown}`. Keep uploads \
-             outside of the release, behind a link",
-            part.display()
-        );
-    }
+    check_content(&directory)?;
 
     let site = SiteFile::read(name, directory.join("scrimp.toml")).map_err(anyhow::Error::msg)?;
     // Reject a file without settings: it is probably the result of a failed copy.
@@ -32,6 +25,24 @@ pub(super) fn read(name: &SiteName, directory: &Path) -> anyhow::Result<(String,
     ensure!(has_settings, "{} is empty: to remove the site, run `scrimp delete {name}`", site.path.display());
 
     Ok((shown.to_owned(), site))
+}
+
+/// Checks that root can safely create, fill or delete the directory of a release, which need not exist. Fails if
+/// another user can change the directory, its content or a directory above it, or could change new files there.
+pub(super) fn check_directory(directory: &Path) -> anyhow::Result<()> {
+    // A path that does not exist is only checked up to its first missing part. A later `..` could lead anywhere.
+    let goes_up = directory.components().any(|component| component == Component::ParentDir);
+
+    match changeable_part(directory, Untrusted::OthersInNewFiles) {
+        Ok(None) => check_content(directory),
+        Ok(Some(part)) => bail!(
+            "another user than root can change {0}, and so could become root during a deploy: move it away, or run \
+             `chown -h root: {0}` and `chmod go-w {0}`. If it has an ACL, also run `setfacl -b {0}`",
+            part.display()
+        ),
+        Err(error) if error.kind() == ErrorKind::NotFound && !goes_up => Ok(()),
+        Err(error) => Err(error).with_context(|| format!("cannot read {}", directory.display())),
+    }
 }
 
 /// Writes a release to the disk. Otherwise a power failure could leave the saved site without its code.
@@ -73,11 +84,22 @@ fn check_protected(file: &Path) -> anyhow::Result<()> {
     )
 }
 
+/// Fails if a user other than root can change a file or directory of the release.
+fn check_content(release: &Path) -> anyhow::Result<()> {
+    let shown = release.display();
+    let part = find_writable(release).with_context(|| format!("cannot read all of {shown}"))?;
+    let Some(part) = part.as_deref().map(Path::display) else { return Ok(()) };
+    bail!(
+        "another user than root can change {part}: run `chown -R root: {shown}` and `chmod -R go-w {shown}`. Keep \
+         uploads outside of the release, behind a link"
+    )
+}
+
 /// Returns a file or directory of the release that another user can write to. Follows no links.
 fn find_writable(release: &Path) -> io::Result<Option<PathBuf>> {
     let mut pending: Vec<(PathBuf, Metadata)> = vec![(release.to_owned(), release.metadata()?)];
     while let Some((path, metadata)) = pending.pop() {
-        if !metadata.is_symlink() && (metadata.uid() != 0 || is_writable_by_others(&metadata)) {
+        if !metadata.is_symlink() && (metadata.uid() != 0 || is_writable_by_others(&path, &metadata)?) {
             return Ok(Some(path));
         }
 
