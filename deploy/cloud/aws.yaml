@@ -317,9 +317,10 @@ Resources:
             if [ $# = 0 ]; then name=$(get current); else name=$1; shift; fi
             case $name in '' | .* | */*) echo "not a release: $name"; exit 1 ;; esac
             release=/srv/shop/releases/$name
+            scrimp deploy --check-directory shop "$release" # no other user may be able to replace `prepare`
             if [ ! -e "$release/.complete" ]; then
                 rm -rf "$release"; mkdir -p "$release"; cd "$release"
-                get "$name.tar.gz" | tar -xzo
+                get "$name.tar.gz" | tar -xzo --no-same-permissions
                 [ ! -e prepare ] || sh -e prepare 9>&-
                 sync -f .; touch .complete; touch -d @0 . # a release that never passes is deleted first
             fi

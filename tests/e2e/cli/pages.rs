@@ -199,6 +199,10 @@ fn first_site_of_the_guide_works_and_survives_a_reboot() {
         paste(&lab, &guide[5..6]);
         wait_for_page(&lab, "https://blog.example.com/", "Hello from the blog");
     }
+
+    // Test the deploy script here, because booting four more machines would take longer than these tests.
+    fleet::run(&lab, "laptop", include_str!("pages/deploy_script.sh"));
+    fleet::run(&lab, BACKENDS[0].0, include_str!("pages/unsafe_directories.sh"));
 }
 
 /// Boots a running balancer, and a backend with the package installed. The domain has these subdomains.

@@ -21,7 +21,7 @@ serves() {
 }
 visit() { get '/static/release.html#[1-50]' && get /release; }
 commit one
-sh deploy
+sh ~/deploy .
 serves one
 
 ssh root@10.0.0.11 scrimp run shop -- env DJANGO_SUPERUSER_PASSWORD=secret python3 manage.py createsuperuser --no-input --username alice --email a@example.org
@@ -45,12 +45,12 @@ echo "== a copy hides no broken release"
 echo 'urlpatterns.insert(0, path("", lambda request: 1 / 0))' >> shop/urls.py
 get /
 commit broken
-ends_with 1 'smoke test' sh deploy
+ends_with 1 'smoke test' sh ~/deploy .
 git reset --hard HEAD~1
 commit two
-sh deploy
+sh ~/deploy .
 serves two
-MIGRATE='' sh deploy HEAD~1
+MIGRATE='' sh ~/deploy . HEAD~1
 serves one
 stop
 diff /dev/null /tmp/failed

@@ -58,8 +58,11 @@ pub(super) fn shop_on(lab: Lab, backends: usize) -> Lab {
 #[ignore = "interop: needs root for systemd"]
 fn script_deploys_to_two_backends_and_to_a_replacement() {
     let lab = shop(2);
-    let output =
-        run(&lab, "laptop", &format!("{SECOND_RELEASE}; repeat get /; sh deploy; stop; diff /dev/null /tmp/failed"));
+    let output = run(
+        &lab,
+        "laptop",
+        &format!("{SECOND_RELEASE}; repeat get /; sh ~/deploy .; stop; diff /dev/null /tmp/failed"),
+    );
     assert_eq!(output.matches("Applying sites.0001_initial").count(), 1);
     run(&lab, "laptop", IS_PROTECTED);
     let release = lab.run("laptop", "git -C shop rev-parse --short=12 HEAD");
@@ -71,7 +74,7 @@ fn script_deploys_to_two_backends_and_to_a_replacement() {
     assert_eq!(files["backends"][0]["settings"]["release"], release.trim());
     for (_, address) in BACKENDS {
         let began = Instant::now();
-        let output = lab.run("laptop", &format!("cd shop; HOSTS=root@{address} sh deploy"));
+        let output = lab.run("laptop", &format!("HOSTS=root@{address} sh deploy shop"));
         promise::time("an unchanged deploy", began.elapsed(), Duration::from_secs(2));
         assert!(output.contains("\nshop: unchanged\n"), "{output}");
     }

@@ -12,7 +12,7 @@ commit() {
 visit() { get /slow.php && get /first/ -o /dev/null && curl -fsS -o /dev/null "$IMAGE"; }
 echo '<?php fastcgi_finish_request(); sleep(8); touch("/srv/blog/uploads/finished");' > public/after.php
 commit 1
-sh deploy
+sh ~/deploy .
 repeat visit
 
 echo "== a script goes on after its response"
@@ -23,13 +23,13 @@ wait_for 'get /wp-content/uploads/finished'
 echo "== a syntax error that the migration does not meet"
 echo '<?php if (' > public/index.php
 commit 0
-ends_with 1 'blog is as it was before' sh deploy
+ends_with 1 'blog is as it was before' sh ~/deploy .
 git reset --hard HEAD~1
 ssh root@10.0.0.11 journalctl -t blog | grep 'PHP Parse error'
 
-for number in 2 3 4 5 6; do commit $number; sh deploy; done
+for number in 2 3 4 5 6; do commit $number; sh ~/deploy .; done
 [ "$(visit)" = '6 6' ]
-MIGRATE='' sh deploy HEAD~1
+MIGRATE='' sh ~/deploy . HEAD~1
 [ "$(visit)" = '5 5' ]
 stop
 diff /dev/null /tmp/failed

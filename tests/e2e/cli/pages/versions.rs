@@ -22,12 +22,25 @@ assert [(one["node"], one["via"]) for one in shop["backends"]] == [("web-1", "tu
 assert [one["state"] for one in view["workers"][0]["nodes"]] == ["running"], view["workers"]'"#;
 /// Checks that the service runs the installed program.
 const IS_INSTALLED: &str = r#"systemctl show -P MainPID scrimp-lb scrimp-backend | grep '[1-9]' | while read -r pid; do [ "/proc/$pid/exe" -ef /usr/bin/scrimp ]; done"#;
+/// Lets the current deploy script work with the first release, which lacks `scrimp deploy --check-directory`.
+const SKIP_DIRECTORY_CHECK: &str = r#"cat > /usr/local/bin/scrimp <<'END'
+#!/bin/sh
+[ "$2" = --check-directory ] || exec /usr/bin/scrimp "$@"
+END
+chmod +x /usr/local/bin/scrimp"#;
 
 #[test]
 #[ignore = "long: needs the first release, and root for systemd"]
 fn two_versions_share_a_cluster() {
     let lab = Lab::with_release_of(require::tool("first-release/scrimp").to_str().unwrap());
-    let lab = shop_on(boot_machines(lab, &BACKENDS), 2);
+    let lab = boot_machines(lab, &BACKENDS);
+    for (backend, _) in BACKENDS {
+        lab.run(backend, SKIP_DIRECTORY_CHECK);
+    }
+    let lab = shop_on(lab, 2);
+    for (backend, _) in BACKENDS {
+        lab.run(backend, "rm /usr/local/bin/scrimp");
+    }
     add_second_balancer(&lab);
     let (new, all) = (lab.pack(&program()), ["lb", "lb-2", "web-1", "web-2"]);
     for machine in all {

@@ -1,0 +1,74 @@
+# Runs after fleet.sh, on a backend that deploys to itself. An intruder is www-data, and wants to become root.
+SCRIPT=${SCRIPT:-/usr/share/doc/scrimp/examples/deploy}
+
+# acl.py access|default PERMISSIONS PATH: like `setfacl -m user:www-data:PERMISSIONS`, which the machine may lack.
+cat > /tmp/acl.py <<'END'
+import os, pwd, struct, sys
+kind, permissions, path = sys.argv[1:]
+entries = [(0x01, 7, 0), (0x02, int(permissions), pwd.getpwnam("www-data").pw_uid), (0x04, 7, 0), (0x10, 7, 0), (0x20, 5, 0)]
+os.setxattr(path, f"system.posix_acl_{kind}", struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries))
+END
+acl() { python3 /tmp/acl.py "$@"; }
+
+git init -q ~/wiki && cd ~/wiki
+printf 'site = wiki\nhosts = root@localhost\n' > deploy.conf
+printf '[[program]]\nname = "wiki"\ncommand = ["sleep", "1000"]\nuser = "www-data"\n' > scrimp.toml
+echo 'touch /root/prepared' > prepare
+# This file is unpacked after `prepare`, which gives the intruder time to replace that.
+truncate -s 30M zeros
+git add . && git -c user.name=Reader -c user.email=reader@example.com commit -qm First
+
+echo "== an intruder who owns the site's directory replaces prepare"
+install -d -o www-data /srv/wiki
+runuser -u www-data -- sh -ec 'cd /srv/wiki; mkdir releases; python3 /tmp/acl.py default 7 releases
+    echo "touch /root/intruder" > prepare; touch ready
+    until [ -e /tmp/give-up ]; do for file in releases/*/prepare; do [ ! -e $file ] || exec mv -f prepare $file; done; done' &
+wait_for '[ -e /srv/wiki/ready ]'
+ends_with 1 '^root@localhost: failed$' sh "$SCRIPT" .
+touch /tmp/give-up
+wait $!
+[ ! -e /root/intruder ]
+grep 'can change /srv/wiki,' /tmp/said
+
+echo "== root writes nothing below an unsafe directory"
+git rm -q zeros && git -c user.name=Reader -c user.email=reader@example.com commit -qm Second
+release=/srv/wiki/releases/$(git rev-parse --short=12 HEAD)
+reset() { rm -rf /srv/wiki /opt/disk; chmod 755 /srv; mkdir /opt/disk; }
+while IFS='|' read -r change unsafe; do
+    reset
+    eval "$change"
+    before=$(find /srv/wiki /opt/disk 2>&1 || true)
+    ends_with 1 "can change $unsafe[,:]" sh "$SCRIPT" . < /dev/null
+    [ "$(find /srv/wiki /opt/disk 2>&1 || true)" = "$before" ]
+done <<END
+chmod 1777 /srv|/srv
+install -d -m 775 -g www-data /srv/wiki|/srv/wiki
+mkdir -p $release; chmod 1777 /srv/wiki/releases|/srv/wiki/releases
+mkdir /srv/wiki; acl access 7 /srv/wiki|/srv/wiki
+mkdir /srv/wiki; acl default 7 /srv/wiki|/srv/wiki
+ln -s /opt/disk /srv/wiki; chown -h www-data /srv/wiki|/srv/wiki
+ln -s /opt/disk/wiki /srv/wiki; mkdir /opt/disk/wiki; chown www-data /opt/disk|/opt/disk
+mkdir -p $release; touch $release/.complete; chown www-data $release|$release
+mkdir -p $release/half; chown www-data $release/half|$release/half
+END
+[ ! -e /root/prepared ]
+ends_with 78 'cannot read' scrimp deploy --check-directory wiki /srv/missing/../../tmp
+[ "$(stat -c '%U %a' /run/scrimp-releases-wiki.lock)" = 'root 600' ]
+
+echo "== root's own link, a group that is inherited, and an ACL for reading are safe"
+reset
+ln -s /opt/disk /srv/wiki
+install -d -m 2755 -g www-data /opt/disk/releases
+acl access 5 /opt/disk
+ends_with 0 '^root@localhost: deployed$' sh "$SCRIPT" .
+
+echo "== scrimp deploy refuses what an ACL opens to another user"
+for path in /srv/copy /srv/copy/v1 /srv/copy/v1/scrimp.toml /srv/copy/v1/code /srv/copy/wiki.env; do
+    rm -rf /srv/copy
+    mkdir -p /srv/copy/v1
+    cp scrimp.toml /srv/copy/v1
+    touch /srv/copy/v1/code /srv/copy/wiki.env
+    acl access 7 $path
+    runuser -u www-data -- test -w $path
+    ends_with 78 "can change $path:" scrimp deploy wiki /srv/copy/v1 --variables /srv/copy/wiki.env
+done
