@@ -50,6 +50,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 pub const NO_PROGRAM: &str = "this node runs no program that it could restart: use `scrimp drain -- COMMAND` with \
     the command that restarts yours, or let scrimp start it, with [program] in its configuration";
 
+/// The advice for a new program that still runs at the deadline, but has not passed its health check.
+pub const SLOW_START_HINT: &str =
+    "The program was still running: if it starts slowly, give `scrimp deploy` or `scrimp restart` a longer --deadline";
+
 /// Capacity of the channel for drain and restart requests.
 pub const REQUESTS_MAX: usize = 1;
 
@@ -390,7 +394,7 @@ impl Offering {
         let name = unready.map_or_else(String::new, |report| report.app.name.to_string());
         let reason = unready.and_then(|report| report.reason.clone());
         let reason = reason.unwrap_or_else(|| "its health check has not finished".into());
-        Err(format!("{name} does not respond within {limit:?}: {reason}"))
+        Err(format!("{name} does not respond within {limit:?}: {reason}. {SLOW_START_HINT}"))
     }
 
     /// Moves the applications to the ports that they have in `to`, and drains them at their current ports. Returns the

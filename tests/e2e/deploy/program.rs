@@ -191,7 +191,7 @@ fn failed_restart_changes_nothing() {
     let (status, text) = site.run(&["restart", "--deadline", "3s"]);
     let reason = "nothing has changed: web does not respond within 3s: cannot connect to 127.0.0.1:";
     assert!(status == 1 && text.contains(reason), "{status} {text}");
-    assert!(text.contains("listen at the port in the variable PORT"), "{text}");
+    assert!(text.contains("listen at the port in the variable PORT") && text.contains("longer --deadline"), "{text}");
     assert_eq!(pid(&site.backend), old);
     traffic.wait_for(50);
     traffic.stop([&site.application]).check_all_succeeded();
