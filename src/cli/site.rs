@@ -165,7 +165,8 @@ impl Change<'_> {
         let incomplete = || format!("{name} is saved, but may not be in use: run this command again");
         let result = saved.map_err(|error| match &finished {
             _ if files.installed_text() != old.text => anyhow!("{error:#}\n{}.{migration}", incomplete()),
-            Ok(_) => anyhow!("{error:#}\n{name} is as it was before.{migration}"),
+            Ok(report) if report.is_empty() => anyhow!("{error:#}\n{name} is as it was before.{migration}"),
+            Ok(report) => anyhow!("{error:#}\n{report}\n{name} is as it was before.{migration}"),
             Err(rollback) => anyhow!(
                 "{error:#}\nThe rollback has failed too: {rollback}\nThe next start of the backend runs the old {name}.{migration}"
             ),

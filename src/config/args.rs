@@ -346,8 +346,9 @@ one, whose response the visitor gets. scrimp then compares the page in both prog
 if only the new one keeps failing or hanging. Other requests need 16 failures. Without such proof,
 the new program stays, and the command says that it was not judged.
 
-With a fixed port, both cannot run at the same time. The old program is drained and stopped first.
+A database or a program with a fixed port never runs twice. The old one is drained and stopped first.
 Meanwhile, other machines serve its requests. If there are none, the requests wait for up to 5 s.
+The command says how long that gap was.
 
 A worker never runs twice. The old one exits first, and the new one must survive its trial.
 

@@ -126,6 +126,16 @@ pub fn check_deploy(
     for AppConfig { app, program, .. } in &new.apps {
         let name = &app.name;
         if let Some(old) = apps.iter().find(|old| old.app.name == *name && old.program != *program) {
+            // With a fixed port, an application no longer belongs to the only program of its file by default.
+            if let Some(owner) = &old.program
+                && program.is_none()
+            {
+                return Err(format!(
+                    "application {name} has the program {owner} now: add program = \"{owner}\" to its [[app]], or run \
+                     `scrimp delete {site}` first"
+                ));
+            }
+
             let owner =
                 old.program.as_ref().map_or_else(|| "no program".to_owned(), |name| format!("the program {name}"));
             return Err(format!("application {name} has {owner} now: {hint}"));

@@ -419,7 +419,7 @@ impl Backend {
     fn remarks_on_apps(&self, old_apps: &[AppConfig], new_apps: &[AppConfig]) -> Vec<String> {
         let is_running = |name: &&ProgramName| self.programs.configs().iter().any(|program| program.name == **name);
         let has_new_port =
-            |app: &&AppConfig| app.has_auto_port && old_apps.iter().all(|old| old.app.port != app.app.port);
+            |app: &&AppConfig| app.socket.is_none() && old_apps.iter().all(|old| old.app.port != app.app.port);
         let need_restart: BTreeSet<_> =
             new_apps.iter().filter(has_new_port).filter_map(|app| app.program.as_ref().filter(is_running)).collect();
         let mut remarks: Vec<String> = need_restart

@@ -81,8 +81,9 @@ pub enum CommandError {
     NotAllowed(String, String),
     /// The configuration has errors.
     Config(String),
-    /// No program may start yet, because scrimp does not listen at the local ports of all internal applications that
-    /// programs use. See [`Shared::obstacle`](crate::program::Shared::obstacle).
+    /// The program may not start yet. Either scrimp does not listen at the local ports of all internal applications
+    /// that programs use (see [`Shared::obstacle`](crate::program::Shared::obstacle)), or the program is a database
+    /// whose old process has not exited.
     Obstacle(Failure),
     /// The configuration file was edited after the node read it and before the launcher process read it.
     Edited,
@@ -334,6 +335,15 @@ impl Program {
         };
 
         timeout(KILLED_TIMEOUT, killed).await.unwrap_or(KILLED_STATUS)
+    }
+
+    /// Sends SIGKILL again after [`Program::kill`], and returns whether a process was still there.
+    pub(crate) fn survives_kill(&self) -> bool {
+        let has_processes = self.launcher.request(&Request::Kill(self.id)).unwrap_or(false);
+
+        // The search for processes skips a main process whose first thread has exited, although others may still run.
+        let status: Option<u8> = self.launcher.request(&Request::Status(self.id)).unwrap_or(Some(1));
+        has_processes || status.is_none()
     }
 }
 

@@ -1,8 +1,9 @@
 //! Supervises one program of a backend: gives it free ports, restarts it with backoff, and replaces it without
 //! downtime.
 //!
-//! A program without applications is a worker. Two copies of a worker never run at the same time.
+//! A program without applications is a worker. Two copies of a worker or of a database never run at the same time.
 
+mod gap;
 mod restart;
 mod smoke;
 
@@ -31,6 +32,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use self::gap::Gap;
 use crate::process::{self, CommandError, Launcher, Program};
 
 /// Backoff before a program that has exited is started again.
@@ -86,6 +88,10 @@ pub(crate) struct ProgramSupervisor {
     pub(crate) report: watch::Sender<ProgramReport>,
     /// The old process, kept for a rollback until its replacement has passed the trial period after a restart.
     previous: Option<Program>,
+    /// The last process of a database, if it or a child has survived SIGKILL. No new one starts until they are gone.
+    survivor: Option<Program>,
+    /// The gap in the service of the applications that the current restart or the last deploy has caused.
+    gap: Option<Gap>,
     /// The tasks that stop replaced processes once no balancer uses them any more.
     retiring: JoinSet<()>,
     /// Has receivers while the supervisor is busy: each restart in progress and each `retiring` task holds one.
@@ -145,6 +151,8 @@ impl ProgramSupervisor {
             due: None,
             report: watch::Sender::new(ProgramReport { name, command, ..ProgramReport::default() }),
             previous: None,
+            survivor: None,
+            gap: None,
             retiring: JoinSet::new(),
             busy: watch::Sender::default(),
             stop_retiring: CancellationToken::new(),
@@ -176,6 +184,7 @@ impl ProgramSupervisor {
             self.is_checked = true;
         }
         self.check_obstacle()?;
+        self.check_no_survivor()?;
 
         let apps = self.apps();
         let is_next = false;
@@ -249,6 +258,9 @@ impl ProgramSupervisor {
         // Kill the remaining child processes: they could keep the port, and block the next start.
         if let Some(mut program) = self.program.take() {
             program.kill().await;
+            if self.apps().iter().any(|app| app.app.is_database()) {
+                self.note_survivor(program);
+            }
         }
         self.report.send_modify(|report| {
             report.pid = None;
@@ -360,6 +372,25 @@ impl ProgramSupervisor {
         }
     }
 
+    /// Remembers the killed `program` of a database if one of its processes is left. A process that waits for a slow
+    /// disk survives SIGKILL, and may still complete its write.
+    fn note_survivor(&mut self, program: Program) {
+        if program.survives_kill() {
+            self.survivor = Some(program);
+        }
+    }
+
+    /// Fails while a killed process of this database is left.
+    fn check_no_survivor(&self) -> Result<(), CommandError> {
+        if self.survivor.as_ref().is_some_and(Program::survives_kill) {
+            return Err(CommandError::Obstacle(Failure::new(
+                "a process of the old database is left after the signal KILL",
+                "check the disk for errors, with `dmesg`. The database starts when that process has exited",
+            )));
+        }
+        Ok(())
+    }
+
     fn name(&self) -> ProgramName {
         self.config.get().name
     }
@@ -397,6 +428,7 @@ impl ProgramSupervisor {
             report.pid = program.id();
             report.next_start = None;
         });
+        self.survivor = None;
         self.program.replace(program)
     }
 
@@ -508,17 +540,19 @@ pub fn choose_ports(
     Ok(apps)
 }
 
-/// Returns the environment variables that pass the `auto` ports to the program: `PORT_NAME` for each application, and
-/// `PORT` for the first one.
+/// Returns the environment variables that pass the ports to the program: `PORT_NAME` for each application, and `PORT`
+/// for the first one with port `auto`, or else for the first one. An application at a Unix socket has no port.
 fn port_variables(apps: &[AppConfig]) -> Vec<(String, Port)> {
-    let auto = apps.iter().filter(|app| app.has_auto_port);
-    let named = auto.clone().map(|app| {
+    let with_port = || apps.iter().filter(|app| app.socket.is_none());
+    let named = with_port().map(|app| {
         let name = app.app.name.as_str().to_ascii_uppercase().replace('-', "_");
         (format!("PORT_{name}"), app.app.port)
     });
 
-    let first = auto.clone().next().map(|app| ("PORT".to_owned(), app.app.port));
-    first.into_iter().chain(named).collect()
+    // Prefer a port `auto`, because the program has no other way to learn it.
+    let main_app = with_port().find(|app| app.has_auto_port).or_else(|| with_port().next());
+    let main = main_app.map(|app| ("PORT".to_owned(), app.app.port));
+    main.into_iter().chain(named).collect()
 }
 
 #[cfg(test)]

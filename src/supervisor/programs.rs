@@ -55,6 +55,8 @@ struct Handle {
     policy: RestartPolicy,
     /// Tells the program's supervisor to stop. `None` once that has been requested.
     stop: Option<oneshot::Sender<StopReason>>,
+    /// Whether the program had a database when it was removed. Its applications are gone before it has exited.
+    was_database: bool,
 }
 
 impl Handle {
@@ -223,6 +225,7 @@ impl Programs {
             requests,
             policy: supervisor.policy,
             stop: Some(stop),
+            was_database: false,
         };
 
         let name = handle.name();
@@ -245,21 +248,28 @@ impl Programs {
         let is_kept = |name: &ProgramName| new.programs.iter().any(|program| program.name == *name);
 
         // Find the programs that the reload would stop or start: those that are active but removed, and those that are
-        // still stopping but added again.
-        let mut changing = self.handles.iter().filter(|handle| handle.is_active() != is_kept(&handle.name()));
-        if let Some(obstacle) = changing.find_map(Handle::obstacle) {
+        // still stopping but added again. A program that becomes a database must not be busy either, because it may
+        // have two processes during a restart.
+        let old_apps = self.shared.offering.apps();
+        let is_changing = |handle: &&Handle| {
+            let name = handle.name();
+            let becomes_database = has_database(apps, &name) && !has_database(&old_apps, &name);
+            handle.is_active() != is_kept(&name) || becomes_database
+        };
+        if let Some(obstacle) = self.handles.iter().filter(is_changing).find_map(Handle::obstacle) {
             return Err(obstacle);
         }
 
         for program in self.added(new) {
             self.check_addition(program, is_kept)?;
+            self.check_no_second_database(program, is_kept, &old_apps, apps)?;
             self.check_settings(program).map_err(|error| self.describe_rejection(&program.name, &error))?;
         }
 
         let stays =
             |old: &AppConfig| apps.iter().any(|app| app.app.name == old.app.name && app.app.port == old.app.port);
         let is_retired = |old: &AppConfig| old.program.as_ref().is_some_and(|name| !is_kept(name)) && !stays(old);
-        Ok(self.shared.offering.apps().into_iter().filter(is_retired).collect())
+        Ok(old_apps.into_iter().filter(is_retired).collect())
     }
 
     /// Has the launcher (the helper process that starts programs) validate the settings of a new program, and then
@@ -293,6 +303,41 @@ impl Programs {
         Ok(())
     }
 
+    /// Checks that the added `program` does not replace a database under another name. It would start before the old
+    /// one has exited, and both might use the same files. `is_kept` tells which programs the reload keeps.
+    fn check_no_second_database(
+        &self,
+        program: &ProgramConfig,
+        is_kept: impl Fn(&ProgramName) -> bool,
+        old_apps: &[AppConfig],
+        new_apps: &[AppConfig],
+    ) -> Result<(), String> {
+        let new = &program.name;
+        let is_database = has_database(new_apps, new);
+
+        for handle in &self.handles {
+            let ProgramConfig { name: old, site, .. } = handle.config.get();
+            let was_database = handle.was_database || has_database(old_apps, &old);
+
+            // scrimp cannot see which files a program uses. So an added program counts as the successor of a removed
+            // one if both are databases, or if one of them is and both are in the same file.
+            let are_related = (was_database && is_database) || ((was_database || is_database) && site == program.site);
+            let is_successor = !is_kept(&old) && are_related;
+
+            let is_moved_database = |before: &AppConfig| {
+                let after = apps_of(new_apps, new).find(|after| after.app.name == before.app.name);
+                after.is_some_and(|after| before.app.is_database() || after.app.is_database())
+            };
+            if is_successor || apps_of(old_apps, &old).any(is_moved_database) {
+                return Err(format!(
+                    "the program {new} would start while {old} still runs, but a database has only one process: keep \
+                     the name {old}, or remove {old} first, and add {new} when it has stopped"
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns whether the programs in `new` have exactly the names of the current programs.
     #[must_use]
     pub fn has_names_of(&self, new: &Config) -> bool {
@@ -318,6 +363,7 @@ impl Programs {
                 None => {
                     let own = old.iter().filter(|app| app.program.as_ref() == Some(&name)).cloned();
                     let (retired, kept) = own.partition(|app| retired.contains(app));
+                    handle.was_database = has_database(old, &name);
                     if let Some(stop) = handle.stop.take() {
                         let _ = stop.send(StopReason::Removed { retired, kept });
                     }
@@ -562,6 +608,16 @@ impl Programs {
             launcher.disconnect();
         }
     }
+}
+
+/// Returns those of `apps` that belong to `program`.
+fn apps_of<'a>(apps: &'a [AppConfig], program: &'a ProgramName) -> impl Iterator<Item = &'a AppConfig> {
+    apps.iter().filter(move |app| app.program.as_ref() == Some(program))
+}
+
+/// Returns whether one of `apps` is a database that belongs to `program`.
+fn has_database(apps: &[AppConfig], program: &ProgramName) -> bool {
+    apps_of(apps, program).any(|app| app.app.is_database())
 }
 
 /// Drains the applications in `names`, and logs a failure. Does nothing if `names` is empty.

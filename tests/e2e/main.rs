@@ -39,6 +39,7 @@ mod deploy {
     mod drain;
     mod graceful;
     mod notices;
+    mod one_process;
     mod program;
     mod several;
     mod upgrade;

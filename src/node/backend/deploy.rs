@@ -230,8 +230,8 @@ impl Backend {
         applied
     }
 
-    /// Makes the machine run the saved files. Returns one line for each application that a balancer refuses.
-    /// A failure stays in the status until a reload succeeds.
+    /// Makes the machine run the saved files. Returns one line for each program that it rolls back, and one for each
+    /// application that a balancer refuses. A failure stays in the status until a reload succeeds.
     async fn finish(&mut self, site: &SiteName, limit: Duration) -> Result<String, String> {
         self.deployment = None;
         self.wait_for_programs(site).await?;
@@ -243,9 +243,11 @@ impl Backend {
         let (present, missing): (Vec<_>, Vec<_>) =
             saved.into_iter().partition(|target| running.iter().any(|old| old.name == target.config.name));
         let mut failures = Vec::new();
+        let mut lines = Vec::new();
         for target in present {
-            if let Err(failure) = self.restart(target, limit, None).await {
-                failures.push(failure);
+            match self.restart(target, limit, None).await {
+                Ok(line) => lines.extend(line.map(|line| format!("rollback of {line}"))),
+                Err(failure) => failures.push(failure),
             }
         }
         self.wait_for_programs(site).await?;
@@ -266,7 +268,8 @@ impl Backend {
             |name: &AppName| missing.iter().flat_map(|target| &target.apps).any(|app| app.app.name == *name);
         self.supervise(offering.wait_until_healthy(is_started, Instant::now() + limit)).await??;
 
-        Ok(Vec::from_iter(refusals(&self.node.gossip.join.get(), &[]).into_values()).join("\n"))
+        lines.extend(refusals(&self.node.gossip.join.get(), &[]).into_values());
+        Ok(lines.join("\n"))
     }
 
     /// Starts or replaces a program, and returns a line about the result. Returns `None` if it already runs with these
@@ -395,6 +398,11 @@ fn targets(site: &SiteName, config: &Config, is_rollback: bool) -> Vec<Target> {
 
     let mut targets: Vec<Target> =
         config.programs.iter().filter(|program| program.site.as_ref() == Some(site)).map(target).collect();
+
+    // Roll back in reverse order. The program that has failed then comes first, which matters if it is down.
+    if is_rollback {
+        targets.reverse();
+    }
     targets.sort_by_key(|target| target.apps.is_empty());
     targets
 }

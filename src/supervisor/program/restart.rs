@@ -7,8 +7,8 @@
 //! 3. If it fails during the trial, the old program takes over again. Otherwise the old one is stopped after its last
 //!    request.
 //!
-//! A worker or a program with a fixed port cannot overlap, so it is stopped before the new one starts. See
-//! [`Strategy`].
+//! A worker, a database or a program with a fixed port cannot overlap, so it is stopped before the new one starts. See
+//! [`Strategy`]. The reply then reports the [`Gap`] in the service of its applications.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -20,18 +20,19 @@ use scrimp_model::app::{AppState, Transport};
 use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, DeployOutcome, OnlyCheck, TRIAL, Takeover};
 use scrimp_model::name::{AppName, NodeName, Release};
 use scrimp_offer::feedback::COUNT_INTERVAL;
-use scrimp_offer::offering::Offering;
-use scrimp_report::ProgramReport;
+use scrimp_offer::offering::{Offering, SLOW_START_HINT};
 use scrimp_report::requests::{BackendError, BackendReply};
+use scrimp_report::{LocalAppReport, ProgramReport};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
+use super::gap::{Cause, Gap};
 use super::{
     ProgramSupervisor, RestartRequest, Target, choose_ports, describe_status, exit_status, port_variables, smoke,
 };
-use crate::process::{CommandError, Program};
+use crate::process::{self, CommandError, Program};
 
 /// Time from SIGTERM to SIGKILL for a new program that has failed its checks, and so has served no client.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,6 +43,8 @@ const PROGRESS_STEPS: u32 = 10;
 
 const WATCH_NEEDS_AUTO: &str = "nothing has changed: --watch needs port auto for all ports of the program. With a \
     fixed port, the old program cannot keep running alongside the new one. Use port auto, or restart without --watch";
+const WATCH_OF_DATABASE: &str = "nothing has changed: --watch needs the old program alongside the new one, but a \
+    database has only one process. Restart without --watch";
 const WATCH_IN_PROGRESS: &str = "nothing has changed: another restart is watching its new program. `scrimp status` \
     shows its progress: try again when it has finished";
 const OTHER_IN_PROGRESS: &str = "nothing has changed: another program of this machine is being restarted. `scrimp \
@@ -56,7 +59,7 @@ enum Strategy {
     /// The new program starts at other ports while the old one still serves.
     Overlap,
     /// The applications are drained while the old program stops and the new one starts at the same ports.
-    InPlace,
+    InPlace(Cause),
     /// The program has no applications. The old one finishes its job and exits, and then the new one starts.
     Worker,
 }
@@ -179,7 +182,7 @@ impl ProgramSupervisor {
         // support it. `scrimp restart --watch` targets this one program, so there a fixed port is an error instead.
         let can_watch = match strategy {
             Strategy::Overlap => self.program.is_some(),
-            Strategy::InPlace => false,
+            Strategy::InPlace(_) => false,
             Strategy::Worker => true,
         };
         let watch = if is_deploy && !can_watch { None } else { watch };
@@ -226,24 +229,44 @@ impl ProgramSupervisor {
         let old_pid = self.report.get().pid;
         let stopping = self.shared.stopping.clone();
         let watches_traffic = restart.watches_traffic();
-        let result = tokio::select! {
+        let mut result = tokio::select! {
             result = self.run_strategy(&mut restart) => result,
             never = reject_all(requests), if watches_traffic => match never {},
             () = stopping.cancelled() => RestartResult::failed(STOPPING.to_owned()),
         };
 
+        self.report_gap(&restart, &mut result);
         self.record_result(&restart, &result, replaced, old_pid).await;
         self.reply(restart, result).await;
     }
 
     fn choose_strategy(&self, new_apps: &[AppConfig]) -> Strategy {
+        // Look at the old applications too: a release can turn a database into another kind of program, which may still
+        // use the same data files.
+        let is_database = self.apps().iter().chain(new_apps).any(|app| self.is_own_database(app));
+
         if self.is_worker() && new_apps.is_empty() {
             Strategy::Worker
+        } else if is_database {
+            Strategy::InPlace(Cause::Database)
         } else if self.can_overlap(new_apps) {
             Strategy::Overlap
         } else {
-            Strategy::InPlace
+            Strategy::InPlace(Cause::FixedPort)
         }
+    }
+
+    /// Returns whether `app` is a database that this program serves. A `[program]` has all applications of its file,
+    /// even a Postgres that systemd runs. So a database does not count if another process listens at its fixed port.
+    fn is_own_database(&self, app: &AppConfig) -> bool {
+        let has_fixed_port = !app.has_auto_port && app.socket.is_none();
+        let is_served_by_other = || has_fixed_port && !process::is_free(app.app.port) && !self.holds_port_of(app);
+        app.app.is_database() && !is_served_by_other()
+    }
+
+    /// Returns whether a process of the running program has a socket at the port of `app`.
+    fn holds_port_of(&self, app: &AppConfig) -> bool {
+        self.program.as_ref().is_some_and(|program| program.has_port(app.app.port))
     }
 
     /// Returns the names of the applications that a restart replaces. For a worker, which is a program without
@@ -251,17 +274,39 @@ impl ProgramSupervisor {
     fn replaced_names(&self, strategy: Strategy, new_apps: Vec<AppConfig>) -> Vec<AppName> {
         match strategy {
             Strategy::Overlap => new_apps.into_iter().filter(|app| app.has_auto_port).map(|app| app.app.name).collect(),
-            Strategy::InPlace => new_apps.into_iter().map(|app| app.app.name).collect(),
+            Strategy::InPlace(_) => new_apps.into_iter().map(|app| app.app.name).collect(),
             Strategy::Worker => vec![self.name().into()],
         }
     }
 
     async fn run_strategy(&mut self, restart: &mut Restart) -> RestartResult {
+        // The gap of the last deploy matters only to its rollback.
+        if !restart.is_rollback() {
+            self.gap = None;
+        }
+
         match restart.strategy {
             Strategy::Overlap => self.restart_with_overlap(restart).await,
-            Strategy::InPlace => self.restart_in_place(restart).await.into(),
+            Strategy::InPlace(cause) => self.restart_in_place(restart, cause).await.into(),
             Strategy::Worker => self.restart_worker(restart).await.into(),
         }
+    }
+
+    /// Adds the gap in the service of the applications to the message of `result`, if the restart has caused one.
+    fn report_gap(&mut self, restart: &Restart, result: &mut RestartResult) {
+        let Some(mut gap) = self.gap.take() else { return };
+        let now = Instant::now().into_std();
+
+        // The gap lasts until the rollback after a failed deploy, and until the next start after an exit.
+        if result.outcome == DeployOutcome::Succeeded {
+            gap.end(now);
+        } else if restart.is_deploy() || self.program.as_mut().is_none_or(Program::has_ended) {
+            gap.reopen();
+        }
+        result.text += &format!(". {}", gap.describe(now));
+
+        let may_be_rolled_back = restart.is_deploy() && !restart.is_rollback();
+        self.gap = may_be_rolled_back.then_some(gap);
     }
 
     /// Keeps the new settings after a success, updates the program's report, and announces the result for `apps` to the
@@ -362,21 +407,20 @@ impl ProgramSupervisor {
         });
     }
 
-    /// Returns whether a new program with `new_apps` can run alongside the old one. That requires an application with
-    /// the port `auto`. Also, the old program must not listen at a fixed address, or be running as a worker (a program
-    /// without applications).
+    /// Returns whether the ports allow a new program with `new_apps` to run alongside the old one. That requires an
+    /// application with the port `auto` in both. Also, the old program must not listen at a fixed address.
     fn can_overlap(&self, new_apps: &[AppConfig]) -> bool {
-        let has_auto_port = new_apps.iter().any(|app| app.has_auto_port);
-        let runs_as_worker = self.is_worker() && self.program.is_some();
+        let old_apps = self.apps();
+        let has_auto_port = |apps: &[AppConfig]| apps.iter().any(|app| app.has_auto_port);
+        let runs_without_auto_port = self.program.is_some() && !has_auto_port(&old_apps);
 
-        // A fixed port prevents the overlap only if the old program itself listens on it, not another process. A Unix
-        // socket always prevents it, because a second instance of the program would remove the socket file.
-        let mut fixed_apps = self.apps().into_iter().filter(|app| !app.has_auto_port);
-        let is_held_by_program = |app: AppConfig| {
-            app.socket.is_some() || self.program.as_ref().is_some_and(|program| program.has_port(app.app.port))
-        };
+        // Next to a port `auto`, a fixed port prevents the overlap only if the old program itself listens on it, not
+        // another process. A Unix socket always prevents it, because a second instance of the program would remove the
+        // socket file.
+        let mut fixed_apps = old_apps.iter().filter(|app| !app.has_auto_port);
+        let holds_fixed_address = fixed_apps.any(|app| app.socket.is_some() || self.holds_port_of(app));
 
-        has_auto_port && !runs_as_worker && !fixed_apps.any(is_held_by_program)
+        has_auto_port(new_apps) && !runs_without_auto_port && !holds_fixed_address
     }
 
     /// Starts a new program at other ports, and switches the traffic to it. Rolls back to the old program if the new
@@ -449,7 +493,8 @@ impl ProgramSupervisor {
         }
     }
 
-    /// Returns all applications of this node as they will be after the restart, with new `auto` ports for this program.
+    /// Returns all applications of this node as they will be after the restart. This program gets new `auto` ports,
+    /// except that a restart in place keeps those that it has.
     fn apps_after(&self, restart: &Restart) -> Result<Vec<AppConfig>, String> {
         let name = Some(self.name());
         let mut apps = self.shared.offering.apps();
@@ -458,7 +503,14 @@ impl ProgramSupervisor {
             apps.extend_from_slice(&target.apps);
         }
 
-        choose_ports(apps, |app| (app.program != name).then_some(app.app.port)).map_err(|error| error.to_string())
+        let reusable = if restart.strategy == Strategy::Overlap { Vec::new() } else { self.apps() };
+        let keep = |app: &AppConfig| {
+            if app.program != name {
+                return Some(app.app.port);
+            }
+            reusable.iter().find(|old| old.has_auto_port && old.app.name == app.app.name).map(|old| old.app.port)
+        };
+        choose_ports(apps, keep).map_err(|error| error.to_string())
     }
 
     /// Returns why a rollback to the old program, which serves `old_apps`, would not help. `None` allows the rollback.
@@ -565,7 +617,14 @@ impl ProgramSupervisor {
     /// Starts a process with the new settings at the ports of `apps`, and records it in `restart` and in the offer. The
     /// launcher keeps its last output for error messages.
     fn start_new(&self, apps: &[AppConfig], restart: &mut Restart) -> Result<Program, CommandError> {
-        let program = Program::start(&self.launcher, &restart.config.name, port_variables(apps), true)?;
+        self.check_no_survivor()?;
+
+        // In a restart with overlap, `apps` lacks the applications with fixed ports, which get variables too.
+        let configured = restart.target.as_ref().map_or_else(|| self.apps(), |target| target.apps.clone());
+        let auto_apps = apps.iter().filter(|app| app.has_auto_port).cloned();
+        let fixed_apps = configured.into_iter().filter(|app| !app.has_auto_port);
+        let ports = port_variables(&Vec::from_iter(auto_apps.chain(fixed_apps)));
+        let program = Program::start(&self.launcher, &restart.config.name, ports, true)?;
 
         let name = self.name();
         let pid = program.id().unwrap_or_default();
@@ -634,7 +693,11 @@ impl ProgramSupervisor {
         if let Some(program) = &mut self.program {
             program.stop(restart.config.stop_timeout, is_worker).await;
         }
-        self.program = None;
+        if let Some(stopped) = self.program.take()
+            && restart.strategy == Strategy::InPlace(Cause::Database)
+        {
+            self.note_survivor(stopped);
+        }
 
         if let Some(mut apps) = deployed_apps {
             // Read the applications of the other programs again: their ports may have changed while this one stopped.
@@ -675,21 +738,15 @@ impl ProgramSupervisor {
     }
 
     /// Stops the program and starts it again at the same ports. Its applications are drained in the meantime.
-    async fn restart_in_place(&mut self, restart: &mut Restart) -> Result<String, String> {
+    async fn restart_in_place(&mut self, restart: &mut Restart, cause: Cause) -> Result<String, String> {
         let deadline = restart.deadline;
         let had_apps = !self.is_worker();
         let paused = self.undrained_names();
 
         show_progress(&self.report, "waiting until the old program has finished its requests and has exited");
         if let Some(names) = &paused {
-            tokio::select! {
-                drained = self.shared.offering.drain(names, AppState::Pausing, deadline) => {
-                    if let Err(error) = drained {
-                        warn!("{error}");
-                    }
-                }
-                _ = exit_status(&mut self.program) => {}
-            }
+            let unserved_since = self.pause(names, deadline).await;
+            self.gap = Some(Gap::begin(names.clone(), cause, unserved_since.into_std(), self.gap.take()));
         }
 
         let pid = match self.stop_and_start(restart).await {
@@ -706,13 +763,18 @@ impl ProgramSupervisor {
         let checked = async {
             let text = match &paused {
                 Some(names) => {
-                    format!("restarted as process {pid}: {}", self.shared.offering.undrain(names, deadline).await?)
+                    let offered = self.shared.offering.undrain(names, deadline).await.map_err(with_slow_start_hint)?;
+                    format!("restarted as process {pid}: {offered}")
                 }
                 None if had_apps => format!("restarted: process {pid} runs now; it is drained until `scrimp undrain`"),
                 None => format!("process {pid} runs now"),
             };
+            if let Some(gap) = &mut self.gap {
+                gap.end(Instant::now().into_std());
+            }
 
             let remarks = check_in_place(&self.shared.offering, &self.report, &apps, restart).await?;
+            run_trial_in_place(&self.shared.offering, &self.report, &apps, restart).await?;
             Ok(remarks.iter().fold(text, |text, remark| format!("{text}; {}", remark.text)))
         };
         let status = tokio::select! {
@@ -724,12 +786,40 @@ impl ProgramSupervisor {
         if let Some(names) = &paused {
             self.shared.offering.resume(names).await;
         }
-        let mut text = restart.exit_text(status);
-        if had_apps {
-            text += ". The old one had already stopped, because its port is fixed: with port auto, both run at the \
-                     same time, and a failure changes nothing";
+        Err(restart.exit_text(status))
+    }
+
+    /// Drains the applications in `names` for at most `limit`, or until the program exits. Returns the time since which
+    /// they get no new requests. That is not the start of the drain: the last backend of a route keeps serving while a
+    /// long request is open.
+    async fn pause(&mut self, names: &[AppName], limit: Duration) -> Instant {
+        let mut offered = self.shared.offering.offered();
+        let is_serving = |report: &LocalAppReport| {
+            let takes_requests = matches!(report.state, AppState::Ready | AppState::Busy | AppState::Finishing);
+            takes_requests && names.contains(&report.app.name)
+        };
+
+        let mut unserved_since = None;
+        let follow_offer = async {
+            while offered.changed().await.is_ok() {
+                if offered.get_and_update().iter().any(is_serving) {
+                    unserved_since = None;
+                } else {
+                    unserved_since.get_or_insert_with(Instant::now);
+                }
+            }
+        };
+
+        tokio::select! {
+            drained = self.shared.offering.drain(names, AppState::Pausing, limit) => {
+                if let Err(error) = drained {
+                    warn!("{error}");
+                }
+            }
+            _ = exit_status(&mut self.program) => {}
+            () = follow_offer => {}
         }
-        Err(text)
+        unserved_since.unwrap_or_else(Instant::now)
     }
 
     /// Returns the names of the program's applications that are not drained. Returns `None` if there are none, because
@@ -747,8 +837,10 @@ impl ProgramSupervisor {
 
 /// Checks that `--watch` is possible for a restart of `apps` with `strategy`. The error is the message for the client.
 fn check_watch(strategy: Strategy, apps: &[AppName]) -> Result<(), String> {
-    if strategy == Strategy::InPlace {
-        return Err(WATCH_NEEDS_AUTO.to_owned());
+    match strategy {
+        Strategy::InPlace(Cause::Database) => return Err(WATCH_OF_DATABASE.to_owned()),
+        Strategy::InPlace(Cause::FixedPort) => return Err(WATCH_NEEDS_AUTO.to_owned()),
+        Strategy::Overlap | Strategy::Worker => {}
     }
     if apps.len() > DEPLOY_APPS_MAX {
         let limit = format!("--watch works for at most {DEPLOY_APPS_MAX} applications with port auto");
@@ -767,7 +859,7 @@ async fn check_in_place(
 ) -> Result<Vec<smoke::Remark>, String> {
     // Check all of the program's applications, even those that the user keeps drained.
     let is_own = |name: &AppName| apps.iter().any(|app| app.app.name == *name);
-    offering.wait_until_healthy(is_own, Instant::now() + restart.deadline).await?;
+    offering.wait_until_healthy(is_own, Instant::now() + restart.deadline).await.map_err(with_slow_start_hint)?;
 
     show_progress(report, SMOKE_TEST);
     let tested = if restart.is_rollback() { &[] } else { apps };
@@ -778,6 +870,29 @@ async fn check_in_place(
         return Err(format!("{text}{note}"));
     }
     Ok(remarks)
+}
+
+/// Waits for the trial period of a deploy in place, and fails if one of `apps` is unhealthy at its end. A database
+/// often opens its port before it reads its files, and only then finds that it cannot run. `scrimp restart` has no such
+/// trial, because it cannot roll back.
+async fn run_trial_in_place(
+    offering: &Offering,
+    report: &watch::Sender<ProgramReport>,
+    apps: &[AppConfig],
+    restart: &Restart,
+) -> Result<(), String> {
+    if !restart.is_deploy() || restart.is_rollback() {
+        return Ok(());
+    }
+
+    show_progress(report, &format!("the new program gets the requests, and is on trial for {TRIAL:?}"));
+    sleep(TRIAL).await;
+    offering.health_failure(apps).map_or(Ok(()), |failure| Err(format!("in the new program, {failure}")))
+}
+
+/// Adds the advice for a program that starts slowly to the message about a `failure` of its health check.
+fn with_slow_start_hint(failure: String) -> String {
+    failure + ". " + SLOW_START_HINT
 }
 
 /// Monitors the responses of `apps` for the duration `length`, using the request statistics that the balancers report.

@@ -119,9 +119,9 @@ fn program_finds_its_ports_in_its_environment() {
         let text = fs::read_to_string(&ports).unwrap_or_default();
         text.split_whitespace().map(|port| port.parse().unwrap()).collect::<Vec<u16>>()
     };
-    eventually("the program runs", || read().len() == 3);
+    eventually("the program runs", || read().len() == 4);
     let first = read();
-    assert!(first[0] == first[1] && first[1] != first[2], "{first:?}");
+    assert!(first[0] == first[1] && first[1] != first[2] && first[3] == 1, "{first:?}");
     let offered = |name: &str| {
         let status = backend.json("/v1/status");
         let app = status["local_apps"].as_array().into_iter().flatten().find(|app| app["name"] == name).cloned();
@@ -133,7 +133,7 @@ fn program_finds_its_ports_in_its_environment() {
     let _other = TcpListener::bind(("127.0.0.1", first[0])).unwrap();
     fs::remove_file(&ports).unwrap();
     kill(&backend);
-    eventually("the program runs again", || read().len() == 3);
+    eventually("the program runs again", || read().len() == 4);
     let second = read();
     assert!(second[0] != first[0] && second[2] == first[2], "{first:?} {second:?}");
     assert!(backend.log().contains(&format!("another program has port {} of application web", first[0])));
@@ -240,6 +240,7 @@ fn restart_at_fixed_port(via: Via) {
     let old = pid(&site.backend);
     let (status, text) = site.run(&["restart"]);
     assert!(status == 0 && pid(&site.backend) != old, "{status} {text}{}", site.backend.log());
+    assert!(text.contains("This machine did not serve web for ") && text.contains("its port is fixed"), "{text}");
     traffic.wait_for(50);
     let account = traffic.stop([&site.application]);
     account.check_all_succeeded();
@@ -247,8 +248,8 @@ fn restart_at_fixed_port(via: Via) {
 
     site.install("exit 3");
     let (status, text) = site.run(&["restart"]);
-    let reason = "the new sh exited with status 3. The old one had already stopped, because its port is fixed";
-    assert!(status == 1 && text.contains(reason), "{status} {text}");
+    let reason = "the new sh exited with status 3. This machine has not served web for ";
+    assert!(status == 1 && text.contains(reason) && text.contains("its port is fixed"), "{status} {text}");
     assert_eq!(site.backend.wait_end().code(), Some(3));
 }
 
