@@ -909,7 +909,7 @@ pub struct Join {
     /// The name to request; the machine gets another one if it is taken [SCRIMP_NAME] [default: the host's name]
     #[arg(long, value_name = "NAME", value_hint = ValueHint::Other)]
     pub name: Option<String>,
-    /// Replace only the key of this backend: drain, reload and serve again under the same name
+    /// Replace only the key of this backend; drain first, unless it only adds permissions
     #[arg(long, conflicts_with_all = ["apps", "uses", "lb", "command", "user", "directory", "environment_file"])]
     pub renew: bool,
     /// With --renew: the backend's configuration file [SCRIMP_CONFIG]

@@ -34,7 +34,7 @@ use crate::app::{AppLimits, AppSettings, AppState, Protocol};
 use crate::balance::Cookie;
 use crate::member::NodeId;
 use crate::name::{AppName, Hostname, NodeName, Weight};
-use crate::pass::Pass;
+use crate::pass::{Pass, PassDigest};
 use crate::pool::EndpointKey;
 use crate::tunnel::TunnelTarget;
 
@@ -401,6 +401,16 @@ impl Backend {
     #[must_use]
     pub fn shown_address(&self) -> SocketAddr {
         self.tunnel.as_ref().map_or(self.address, |target| target.node_address)
+    }
+
+    /// Returns the digest of the credential whose tunnel leads to the backend, or `None` on the direct path.
+    ///
+    /// A pooled connection may be reused only for the same credential. A backend keeps its address when a renewal adds
+    /// a domain, but an attacker with its old key must get no request for that domain.
+    #[inline]
+    #[must_use]
+    pub fn tunnel_pass(&self) -> Option<PassDigest> {
+        self.tunnel.as_ref().map(|target| target.node)
     }
 
     /// Returns the effective weight: the weight multiplied by [`Backend::tenths`].

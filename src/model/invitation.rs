@@ -104,6 +104,19 @@ impl Permissions {
         Self { domains, offers: join(self.offers, more.offers), uses: join(self.uses, more.uses) }.within_limit()
     }
 
+    /// Whether these permissions allow everything that `other` allows.
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        let covers_domains = match (&self.domains, &other.domains) {
+            (None, _) => true,
+            (Some(_), None) => false,
+            (Some(own), Some(theirs)) => theirs.iter().all(|domain| own.iter().any(|allowed| allowed.covers(domain))),
+        };
+
+        covers_domains
+            && other.offers.iter().all(|app| self.offers.contains(app))
+            && other.uses.iter().all(|app| self.uses.contains(app))
+    }
+
     /// Whether these permissions and `other` have a domain or an internal application in common.
     pub(crate) fn overlaps(&self, other: &Self) -> bool {
         let shares_domain = self.domains.as_ref().zip(other.domains.as_ref()).is_none_or(|(own, theirs)| {

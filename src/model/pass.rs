@@ -74,6 +74,17 @@ impl Pass {
         self.origin == Origin::ClusterKey || self.permissions.uses.contains(app)
     }
 
+    /// Whether this credential is `old` with the same or more permissions, as after a renewal that only adds some.
+    ///
+    /// Both then have the same name and cluster key, so whatever revokes one revokes the other. The connections that
+    /// were made with `old` can therefore stay open.
+    #[must_use]
+    pub fn extends(&self, old: &Self) -> bool {
+        let Self { id, node, origin, permissions } = self;
+        let is_same_backend = *id == old.id && *node == old.node && *origin == old.origin;
+        is_same_backend && *origin != Origin::ClusterKey && permissions.covers(&old.permissions)
+    }
+
     /// Encodes this credential for the network and the key file.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {

@@ -113,7 +113,10 @@ pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read: ReadWith
             NodeEvent::Upgrade => None,
             // A reload also upgrades a service whose binary has been replaced on disk.
             NodeEvent::Reload(reply)
-                if executable.is_replaced() && has_service_manager() && !backend.adds_or_removes_program() =>
+                if executable.is_replaced()
+                    && has_service_manager()
+                    && !backend.adds_or_removes_program()
+                    && !backend.has_new_key() =>
             {
                 reply
             }
@@ -342,6 +345,12 @@ impl Backend {
             new.keep_program_name(&self.programs.configs());
             !self.programs.has_names_of(&new)
         })
+    }
+
+    /// Returns whether the key file has another backend key than the one in use. Only a reload keeps the connections
+    /// open then: balancers would take a new process with that key for another member.
+    fn has_new_key(&self) -> bool {
+        (self.read_config)().is_ok_and(|new| new.cluster.invited != self.node.config.cluster.invited)
     }
 
     /// Reads the configuration again and applies it. Returns the message for the user, and the new state of the files.

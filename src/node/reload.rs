@@ -101,6 +101,7 @@ impl Node {
         let self_issued = || Credentials::self_issued(keys, &self.config.node.name, self.first_address);
         let credentials = new.cluster.invited.clone().unwrap_or_else(self_issued);
 
+        self.open_renewed_tunnels(&credentials).await;
         self.gossip.rekey(credentials).await.map_err(|error| format!("cluster.key: {error}"))?;
         self.config.cluster.keys.clone_from(keys);
         self.config.cluster.invited.clone_from(&new.cluster.invited);
@@ -125,6 +126,17 @@ impl Node {
             some => format!("; unreachable until they get one of these keys: {}", some.join(", ")),
         };
         Ok(in_use + &lost)
+    }
+
+    /// Opens the tunnels with the credentials `new` before the gossip announces them, if they only add permissions.
+    /// The backend is not drained for such a renewal. A balancer that learned of the new credential first would find no
+    /// tunnel for it, and nginx would fail the requests of that moment.
+    async fn open_renewed_tunnels(&self, new: &Credentials) {
+        let old = self.gossip.credentials.get();
+        if new.pass.extends(&old.pass) {
+            self.gossip.credentials.send_replace(Arc::new(new.clone()));
+            scrimp_tunnel::wait_for_renewed_tunnels(old.pass.digest(), new.pass.digest()).await;
+        }
     }
 
     /// Logs and reports the outcome of a reload, and sends it to the client that has requested the reload. A refusal

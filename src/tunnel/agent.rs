@@ -6,16 +6,31 @@ pub(crate) mod dialer;
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use scrimp_model::member::{Member, MemberState, Role, Roster};
 use scrimp_model::pass::Credentials;
 use scrimp_model::tunnel::LocalApps;
+use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{broadcast, watch};
 use tokio_util::task::TaskTracker;
 
 use self::dialer::{Dialer, Orders};
 use crate::SpareRequest;
+
+/// How long a node keeps the tunnel of its old credential after a renewal that only adds permissions. Each balancer
+/// uses that tunnel until the gossip has told it of the new credential.
+const RENEWAL_OVERLAP: Duration = Duration::from_secs(10);
+
+/// The channels that control the dialer tasks, by the address of their balancer. Dropping a channel stops its task.
+type Dialers = HashMap<SocketAddr, watch::Sender<Orders>>;
+
+/// The dialer tasks of this node's previous credential, during [`RENEWAL_OVERLAP`].
+struct Overlap {
+    _dialers: Dialers,
+    ends_at: Instant,
+}
 
 /// Dials the balancers, and connects them to the applications of this node. A balancer with applications dials itself
 /// too.
@@ -39,7 +54,8 @@ pub struct Agent {
 impl Agent {
     /// Runs until one of the agent's input channels is closed. Dropping the future closes the idle tunnel connections.
     pub async fn run(mut self) {
-        let mut dialers = HashMap::new();
+        let mut dialers = Dialers::new();
+        let mut overlap: Option<Overlap> = None;
         let mut credentials = self.credentials.get_and_update();
         self.update(&mut dialers, &credentials);
 
@@ -49,6 +65,10 @@ impl Agent {
                 changed = self.credentials.changed() => changed,
                 changed = self.roster.changed() => changed,
                 changed = self.apps.changed() => changed,
+                () = sleep_until(overlap.as_ref().map(|overlap| overlap.ends_at)) => {
+                    overlap = None;
+                    continue;
+                }
                 request = self.requests.recv() => match request {
                     Ok(request) => {
                         self.forward(&dialers, request);
@@ -66,8 +86,10 @@ impl Agent {
             // When the credentials change, restart all dialer tasks, which replaces all idle tunnel connections.
             let newest = self.credentials.get_and_update();
             if newest != credentials {
+                let former =
+                    Overlap { _dialers: std::mem::take(&mut dialers), ends_at: Instant::now() + RENEWAL_OVERLAP };
+                overlap = newest.pass.extends(&credentials.pass).then_some(former);
                 credentials = newest;
-                dialers.clear();
             }
             self.update(&mut dialers, &credentials);
         }
@@ -75,7 +97,7 @@ impl Agent {
 
     /// Starts and stops dialer tasks, so that each balancer in the roster has one. A balancer that is reported as down
     /// keeps its idle tunnel connections and may request more, because the report may be false.
-    fn update(&self, dialers: &mut HashMap<SocketAddr, watch::Sender<Orders>>, credentials: &Arc<Credentials>) {
+    fn update(&self, dialers: &mut Dialers, credentials: &Arc<Credentials>) {
         let roster = self.roster.get();
         let has_apps = !self.apps.get().is_empty();
 
@@ -108,7 +130,7 @@ impl Agent {
 
     /// Passes a request for more idle tunnel connections to the task that dials the requesting balancer. Ignores the
     /// request if its sender is not a balancer.
-    fn forward(&self, dialers: &HashMap<SocketAddr, watch::Sender<Orders>>, request: SpareRequest) {
+    fn forward(&self, dialers: &Dialers, request: SpareRequest) {
         let roster = self.roster.get();
         let sender = balancers(&roster).find(|balancer| balancer.id == request.node);
         if let Some(orders) = sender.and_then(|sender| dialers.get(&self.address_of(sender, &roster))) {

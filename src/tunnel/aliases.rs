@@ -166,7 +166,7 @@ struct Opened {
 }
 
 /// Points each `former` listener to the `current` tunnel target for the same application on the same node. A node that
-/// gets a new backend key also gets new loopback aliases, and this keeps its old ones working.
+/// gets a new backend key may also get new loopback aliases, and this keeps its old ones working.
 fn follow_new_keys(former: &HashMap<Key, Listening>, current: &HashMap<Key, Listening>) {
     for old in former.values() {
         let last = old.target.get();

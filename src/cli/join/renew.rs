@@ -91,7 +91,10 @@ async fn reload_backend(client: &args::Client, old: &Pass, new: &Pass) -> Result
         return print("No backend runs here. It will use the key when it starts.");
     };
 
-    let reloaded = drain::while_paused(&node, node.post("/v1/reload")).await?;
+    // If the new key only adds permissions, the balancers keep all connections of the old one. After any other change,
+    // they treat the applications as new, so drain these first.
+    let reload = node.post("/v1/reload");
+    let reloaded = if new.extends(old) { reload.await } else { drain::while_paused(&node, reload).await? };
     print(&reloaded.context("the backend uses its old key until `scrimp reload` succeeds")?)?;
     wait_until_joined(&node, new.node.name.as_str()).await?;
 

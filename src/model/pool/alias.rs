@@ -11,6 +11,9 @@
 //! backend cannot provoke a collision.
 //!
 //! If another process listens at an alias, its endpoint gets the next one.
+//!
+//! A renewal that only adds permissions gives a node another credential, but its endpoints keep their aliases. So their
+//! connections stay open, and nginx needs no reload.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -112,12 +115,27 @@ impl Aliases {
         let number = free.take(ATTEMPTS_MAX).find(is_usable)?;
 
         let table = Arc::make_mut(self);
-        if let Some(last) = table.numbers.remove(&holder) {
-            table.taken.remove(&last);
-            table.holders.retain(|other| *other != holder);
-        }
+        table.remove(&holder);
         table.insert(holder, number);
         Some(numbered(machine, number))
+    }
+
+    /// Gives the alias of `target` to the same application under its node's new credential `pass`. A node that still
+    /// uses the old credential gets another alias, so it cannot receive the requests for the new one.
+    pub(super) fn transfer(&mut self, target: &TunnelTarget, pass: PassDigest) {
+        let Some(number) = self.remove(&holder(target)) else { return };
+
+        let successor = (pass, target.app.clone(), target.port);
+        self.remove(&successor);
+        self.insert(successor, number);
+    }
+
+    /// Frees the alias of `holder`, and returns its last 16 bits. Returns `None` if it has no alias.
+    fn remove(&mut self, holder: &Holder) -> Option<u16> {
+        let number = self.numbers.remove(holder)?;
+        self.taken.remove(&number);
+        self.holders.retain(|other| other != holder);
+        Some(number)
     }
 
     /// Marks the aliases of `used` as recently used. If the table is too large, forgets the aliases that have been

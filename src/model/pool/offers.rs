@@ -62,7 +62,7 @@ impl Offers {
             can_hold: inputs.settings.can_hold,
             balancers: roster.active(Role::Balancer),
             map,
-            paths: Paths::new(last, inputs, roster.this_node()),
+            paths: Paths::new(last, inputs, roster),
             endpoints: Endpoints::new(&last.endpoints, &inputs.connect_failures, now),
             addresses: Addresses::new(),
             claims: BTreeMap::new(),

@@ -20,9 +20,9 @@ use super::destination::{ClusterMap, Destination, Refusal};
 use super::{Endpoint, EndpointKey, PoolInputs, Pools};
 use crate::app::{App, PRIVATE_NETWORKS, Protocol, Transport};
 use crate::backend::ConnectFailure;
-use crate::member::{Member, NodeId};
+use crate::member::{Member, NodeId, Roster};
 use crate::name::{AppName, Port};
-use crate::pass::PassDigest;
+use crate::pass::{Pass, PassDigest};
 use crate::tunnel::{LocalAddress, SOCKET_PORT, TunnelTarget, alias_port};
 
 /// How a balancer connects to an application on a backend: directly or through the tunnel, and why.
@@ -70,11 +70,11 @@ pub(super) struct Paths<'a> {
 
 impl<'a> Paths<'a> {
     /// Creates the state for a rebuild of the pools. Carries over from the `last` pools the loopback aliases, and which
-    /// nodes are behind a firewall. `me` is this balancer.
-    pub(super) fn new(last: &'a Pools, inputs: &'a PoolInputs, me: Option<&'a Member>) -> Self {
+    /// nodes are behind a firewall.
+    pub(super) fn new(last: &'a Pools, inputs: &'a PoolInputs, roster: &'a Roster) -> Self {
         let blocked = last.endpoints.values().filter(|endpoint| endpoint.path == Path::Blocked);
         let firewalled = blocked.filter_map(|endpoint| Some(endpoint.tunnel.as_ref()?.node)).collect();
-        Self { last, inputs, me, aliases: Arc::clone(&last.aliases), firewalled }
+        Self { last, inputs, me: roster.this_node(), aliases: aliases_after_renewals(last, roster), firewalled }
     }
 
     /// Returns the table of loopback aliases for the new pools. If it has changed and is too large, the least recently
@@ -200,6 +200,27 @@ impl<'a> Paths<'a> {
         // will fail.
         self.firewalled.contains(&target.node)
     }
+}
+
+/// Returns the loopback aliases of the `last` pools, after moving those of each renewed member to its new credential.
+/// That applies only if the same process has a credential that [extends](Pass::extends) its last one. After any other
+/// change, the member's endpoints get new aliases, and the connections to the old ones are drained.
+fn aliases_after_renewals(last: &Pools, roster: &Roster) -> Arc<Aliases> {
+    let passes: HashMap<NodeId, &Arc<Pass>> =
+        roster.members.iter().filter_map(|member| Some((member.id, member.pass.as_ref()?))).collect();
+    let mut aliases = Arc::clone(&last.aliases);
+
+    for endpoint in last.endpoints.values() {
+        let Some(target) = &endpoint.tunnel else { continue };
+        let Some(old) = endpoint.load.pass() else { continue };
+        let Some(&new) = passes.get(&endpoint.node) else { continue };
+
+        if *new != old && new.extends(&old) {
+            Arc::make_mut(&mut aliases).transfer(target, new.digest());
+        }
+    }
+
+    aliases
 }
 
 /// Whether an address can be reached from the internet. 100.64.0.0/10 cannot: providers and VPNs use it internally (RFC

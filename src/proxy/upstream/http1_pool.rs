@@ -11,6 +11,7 @@ use std::time::Duration;
 use foldhash::HashMap;
 use scrimp_model::app::Protocol;
 use scrimp_model::backend::{Backend, Load};
+use scrimp_model::pass::PassDigest;
 use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 
@@ -85,7 +86,15 @@ impl Upstream {
 /// Idle connections by backend. The most recently used one is taken first.
 #[derive(Default)]
 pub(crate) struct UpstreamPool {
-    idle: RefCell<HashMap<(SocketAddr, Protocol), Vec<Idle>>>,
+    idle: RefCell<HashMap<Key, Vec<Idle>>>,
+}
+
+/// The address and the protocol of a backend, and its [`Backend::tunnel_pass`].
+type Key = (SocketAddr, Protocol, Option<PassDigest>);
+
+#[inline]
+fn key(backend: &Backend) -> Key {
+    (backend.address, backend.protocol, backend.tunnel_pass())
 }
 
 struct Idle {
@@ -117,7 +126,7 @@ impl UpstreamPool {
         now: Instant,
     ) -> Option<Box<Upstream>> {
         let mut by_backend = self.idle.borrow_mut();
-        let idle = by_backend.get_mut(&(backend.address, backend.protocol))?;
+        let idle = by_backend.get_mut(&key(backend))?;
         let newest =
             |idle: &[Idle]| idle.iter().rposition(|entry| entry.upstream.server_name.as_deref() == server_name);
 
@@ -148,7 +157,7 @@ impl UpstreamPool {
         }
 
         let mut by_backend = self.idle.borrow_mut();
-        let idle = by_backend.entry((backend.address, backend.protocol)).or_default();
+        let idle = by_backend.entry(key(backend)).or_default();
         if idle.len() >= IDLE_MAX {
             idle.remove(0);
         }

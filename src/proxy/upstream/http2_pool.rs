@@ -22,6 +22,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use h2::client::{Builder, SendRequest};
 use scrimp_model::backend::{Backend, Load};
+use scrimp_model::pass::PassDigest;
 use socket2::SockRef;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -59,9 +60,12 @@ const IDLE_AGE_MAX: Duration = Duration::from_secs(60);
 /// lost.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(20);
 
+/// The address of a backend, and its [`Backend::tunnel_pass`].
+type Key = (SocketAddr, Option<PassDigest>);
+
 /// All connections of a worker, by backend.
 pub(crate) struct Connections {
-    backends: RefCell<HashMap<SocketAddr, Rc<BackendConnections>>>,
+    backends: RefCell<HashMap<Key, Rc<BackendConnections>>>,
     /// The worker thread's account in the memory budget. It is charged for the connections and their large flow-control
     /// windows.
     account: Rc<Account>,
@@ -217,7 +221,8 @@ impl Connections {
     where
         C: Future<Output = Option<Upstream>>,
     {
-        let connections = Rc::clone(self.backends.borrow_mut().entry(backend.address).or_default());
+        let key = (backend.address, backend.tunnel_pass());
+        let connections = Rc::clone(self.backends.borrow_mut().entry(key).or_default());
         if !is_retryable {
             connections.retire_idle();
         }

@@ -38,7 +38,9 @@ struct Idle {
 
 impl Idle {
     fn connects(&self, owner: IpAddr, backend: &Backend) -> bool {
-        self.owner == owner && Arc::ptr_eq(&self.backend.load, &backend.load)
+        self.owner == owner
+            && Arc::ptr_eq(&self.backend.load, &backend.load)
+            && self.backend.tunnel_pass() == backend.tunnel_pass()
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use scrimp_model::backoff::Backoff;
-use scrimp_model::pass::Credentials;
+use scrimp_model::pass::{Credentials, PassDigest};
 use scrimp_model::tunnel::LocalApps;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
@@ -19,7 +19,7 @@ use tokio::io::{AsyncBufRead as _, AsyncWrite as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::task::TaskTracker;
 use tracing::debug;
 
@@ -51,8 +51,11 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of connections at which the usual limit of 1,024 file descriptors is raised.
 pub(crate) const MANY_CONNECTIONS: usize = 128;
 
-/// The balancers that have accepted the last dial of this process.
-static ACCEPTING: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
+/// How long a node waits for the tunnel of its new credential. It allows for one failed dial.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The balancers that have accepted the last dial of this process, for each credential with which it dials.
+static ACCEPTING: Mutex<BTreeSet<(SocketAddr, PassDigest)>> = Mutex::new(BTreeSet::new());
 
 /// Whether any balancer has accepted the last tunnel connection that this process dialed. During an upgrade, only the
 /// process itself knows this: the old and the new process have the same credential, so balancers cannot tell them
@@ -60,6 +63,22 @@ static ACCEPTING: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
 #[must_use]
 pub fn has_tunnel() -> bool {
     !ACCEPTING.lock().is_empty()
+}
+
+/// Waits until each balancer that has a tunnel with this node's credential `old` also has one with `new`, for at most
+/// 3 s.
+pub async fn wait_for_renewed_tunnels(old: PassDigest, new: PassDigest) {
+    const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+    let lacks_tunnel = || {
+        let accepting = ACCEPTING.lock();
+        accepting.iter().any(|(balancer, pass)| *pass == old && !accepting.contains(&(*balancer, new)))
+    };
+
+    let deadline = Instant::now() + RENEWAL_TIMEOUT;
+    while lacks_tunnel() && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// The inputs with which the tunnel agent controls the task that dials one balancer.
@@ -130,6 +149,11 @@ impl Dialer {
         }
     }
 
+    /// Returns this dialer's entry in [`ACCEPTING`].
+    fn tunnel(&self) -> (SocketAddr, PassDigest) {
+        (self.balancer, self.credentials.pass.digest())
+    }
+
     /// Maintains the idle tunnel connections until the channel `orders` is closed, and then closes them.
     pub(super) async fn run(mut self, mut orders: watch::Receiver<Orders>) {
         loop {
@@ -154,7 +178,7 @@ impl Dialer {
     /// Closes the idle tunnel connections. Dials in progress are completed and then closed cleanly, because the
     /// balancer would interpret an aborted dial as the exit of this process.
     async fn finish(mut self) {
-        ACCEPTING.lock().remove(&self.balancer);
+        ACCEPTING.lock().remove(&self.tunnel());
         self.spares.drain(..).for_each(Spare::close);
 
         while let Some(dialed) = self.dials.join_next().await {
@@ -223,11 +247,11 @@ impl Dialer {
             // A successful dial does not reset the backoff yet, because the balancer may still close the new connection
             // at once.
             Ok(stream) => {
-                ACCEPTING.lock().insert(self.balancer);
+                ACCEPTING.lock().insert(self.tunnel());
                 self.spares.push_back(Spare { stream, dialed: Instant::now(), is_doubted: false });
             }
             Err(error) => {
-                ACCEPTING.lock().remove(&self.balancer);
+                ACCEPTING.lock().remove(&self.tunnel());
                 debug!("cannot dial a tunnel connection to {}: {error}", self.balancer);
                 if self.orders.is_down {
                     crate::losses::declare(self.balancer);

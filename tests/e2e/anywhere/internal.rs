@@ -2,6 +2,7 @@
 //! real databases behind NAT.
 
 mod one_machine;
+mod renewal;
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};

@@ -4,6 +4,7 @@
 //! The tests replace only what a reader replaces: the CPU architecture, the domain, the bucket and the invitation.
 
 mod cache;
+mod domains;
 mod fleet;
 mod php;
 mod versions;
@@ -184,7 +185,7 @@ fn first_site_of_the_guide_works_and_survives_a_reboot() {
         .map(|page| page.split_whitespace().last().unwrap().parse::<u32>().unwrap());
     assert!(after > before, "{before} visits before the reboot, and {after} after it");
 
-    // Skip the deploy guide in the short run: its four deploys take 35 s.
+    // Skip most of the deploy guide in the short run, because each deploy takes 9 s.
     if short_or_full(false, true) {
         let guide = blocks(DEPLOY);
         for (block, greeting) in guide.chunks(1).zip(["Welcome from web-", "Hello from web-"]) {
@@ -192,13 +193,13 @@ fn first_site_of_the_guide_works_and_survives_a_reboot() {
             let page = lab.run("visitor", &format!("curl -fsS https://{DOMAIN}/"));
             assert!(page.starts_with(greeting), "{page}");
         }
-        lab.set_dns(&format!("www.{DOMAIN}"), PUBLIC);
-        assert!(paste(&lab, &guide[2..5]).contains("web-2 shop["));
-        wait_for_page(&lab, "https://www.example.com/", "Welcome from web-");
+        assert!(paste(&lab, &guide[2..4]).contains("web-2 shop["));
         lab.set_dns(&format!("blog.{DOMAIN}"), PUBLIC);
         paste(&lab, &guide[5..6]);
         wait_for_page(&lab, "https://blog.example.com/", "Hello from the blog");
     }
+
+    domains::add_domain_with_open_connections(&lab);
 
     // Test the deploy script here, because booting four more machines would take longer than these tests.
     fleet::run(&lab, "laptop", include_str!("pages/deploy_script.sh"));

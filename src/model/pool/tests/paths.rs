@@ -123,6 +123,34 @@ fn alias_never_passes_to_another_endpoint() {
 }
 
 #[test]
+fn only_added_permissions_keep_the_alias() {
+    let with = |domains: &'static [&'static str]| Node { domains: Some(domains), ..at_home(1, "203.0.113.1") };
+    let alias = |pools: &Pools, node: &Node| pools.address_of(&node.member(), &web());
+    let old = with(&["h.com", "a.h.com"]);
+    let wider = with(&["h.com", "*.h.com"]);
+
+    for (new, is_kept) in [
+        (wider.clone(), true),
+        (Node { domains: None, ..old.clone() }, true),
+        (with(&["h.com", "b.h.com"]), false),
+        (Node { name: "other".into(), ..wider.clone() }, false),
+        (Node { id: 2, ..wider }, false),
+    ] {
+        let first = pools(std::slice::from_ref(&old));
+        let second = next(&first, std::slice::from_ref(&new));
+        first.update_loads(&second);
+        assert_eq!(alias(&second, &new) == alias(&first, &old), is_kept);
+        assert_eq!(only(&first).1.load.is_removed(), !is_kept);
+
+        // An attacker who joins with the old key must not share the endpoint of the new one.
+        let thief = Node { id: 3, ..old.clone() };
+        let third = next(&second, &[thief.clone(), new.clone()]);
+        assert_eq!(alias(&third, &new), alias(&second, &new));
+        assert_ne!(alias(&third, &thief), alias(&third, &new));
+    }
+}
+
+#[test]
 fn blocked_port_uses_the_tunnel_until_it_opens() {
     let nodes = [node(1, &[web()])];
     let inputs = connected(&nodes);

@@ -164,6 +164,7 @@ const PROMISES: &[(&str, &[&str])] = &[
         "get requests for other domains, impersonate a balancer or another backend, or invite a machine",
         &[
             "backend_gets_only_the_domains_of_its_pass",
+            "connection_of_the_old_key_gets_no_later_request",
             "thief_cannot_speak_for_a_backend_or_a_balancer",
             "stolen_key_cannot_take_the_name_or_address_of_a_member",
             "key_of_a_backend_makes_no_balancer_and_no_line",

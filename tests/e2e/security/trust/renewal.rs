@@ -1,5 +1,6 @@
 //! A renewal gives a key only to its backend, and neither widens its domains nor loses one.
 
+use std::collections::BTreeSet;
 use std::fs;
 
 use scrimp_config::KeyFile;
@@ -7,7 +8,7 @@ use scrimp_gossip::{Applicant, Invitation, InvitationKind};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::pass::Credentials;
 use support::node::{http_get, run, write_key};
-use support::{Origin, Site, eventually};
+use support::{Origin, Site, Wire, eventually, ok};
 
 /// Starts a site whose backend `web` has an application for `shop.example`. `domains` are those of the backend's key. With
 /// one, the balancer lets it use the listen port.
@@ -97,6 +98,30 @@ fn leaked_line_of_a_renewal_gives_no_key() {
     assert!((new.pass.id, &new.pass.permissions) == (old.pass.id, &old.pass.permissions) && new.key != old.key);
     assert!(!site.lb.problems().contains("invitation"));
     wait_served(&site);
+}
+
+/// An attacker with the old key may have opened a connection that is in the proxy's keep-alive pool. It must get no
+/// request for a domain that only the new key allows.
+#[test]
+fn connection_of_the_old_key_gets_no_later_request() {
+    let mut site = Site::new("direct = []\nallow = [{ ports = [{port}] }]");
+    site.origins.push(Origin::start_numbered(|number, stream| {
+        let mut wire = Wire::new(stream);
+        while wire.request().is_some() {
+            wire.send(ok(&number.to_string()));
+        }
+    }));
+    let app = format!("shop:{},domain=shop.example,listen={}", site.origins[0].port(), site.listen.port());
+    site.backends.push(site.cluster.invited_backend("web", &["shop.example"], &[&app]));
+    wait_served(&site);
+    let connections_in_use =
+        || -> BTreeSet<String> { (0..20).map(|_| http_get(site.listen, "shop.example", "/").unwrap().1).collect() };
+
+    let before = connections_in_use();
+    assert!(before.len() < 20, "the proxy reuses no connection");
+    renew(&site, &invite(&site, "--renew web --domain www.example"), 0);
+    site.lb.wait_in_use();
+    assert!(connections_in_use().is_disjoint(&before));
 }
 
 #[test]
