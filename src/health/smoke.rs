@@ -4,9 +4,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use http::header::{CONNECTION, CONTENT_LENGTH, HOST, LOCATION, TRANSFER_ENCODING};
+use http::header::{CONNECTION, CONTENT_LENGTH, HOST, LOCATION, SET_COOKIE, TRANSFER_ENCODING};
 use http::{Request, Response, StatusCode, request};
 use http_body_util::Full;
+use scrimp_judge::visit;
+use scrimp_model::app::Protocol;
 use scrimp_model::pool::Endpoint;
 use scrimp_model::smoke::{Page, PageResult, SmokeTest};
 use scrimp_model::tunnel::{LocalAddress, Location};
@@ -21,8 +23,8 @@ use url::{Position, Url};
 /// Maximum size of a response head in HTTP/2, as in the proxy.
 const HEAD_BYTES_MAX: u32 = 64 * 1024;
 
-/// Maximum number of redirects that a smoke test follows. A further redirect counts as the page's result and not as an
-/// error, because the site may redirect until it gets a cookie.
+/// Maximum number of redirects that a page check follows for a page of the smoke test. A further redirect counts as the
+/// page's result and not as an error, because the site may redirect until it gets a cookie.
 const REDIRECTS_MAX: usize = 5;
 
 /// Maximum time for reading a response body to find out whether it is truncated.
@@ -77,11 +79,79 @@ impl Destination<'_> {
     }
 }
 
-/// Requests a page over a new connection, with the timeout `limit`. A smoke test follows redirects within its
-/// application.
+/// One GET request, as it is sent to an application.
+struct Get<'a> {
+    protocol: Protocol,
+    /// The `Host` header. With `None`, the address of the application is used.
+    host: Option<&'a String>,
+    target: &'a str,
+    /// The names and values of all headers, except `Host` and `Connection`.
+    headers: &'a [(Vec<u8>, Vec<u8>)],
+}
+
+impl Get<'_> {
+    /// Sends the request over a new connection. Returns the response head, with the time that the application took for
+    /// it in place of the body.
+    async fn send(&self, destination: Destination<'_>) -> Result<Response<Duration>, PageResult> {
+        let (host, server_name) = self.host.map_or_else(|| destination.host(), |host| (host.clone(), host.clone()));
+
+        let began = Instant::now();
+        let mut stream = destination.connect().await.map_err(|error| PageResult::NotSent(error.to_string()))?;
+        let round_trip = began.elapsed();
+        if self.protocol.is_tls() {
+            let handshake =
+                tls_client::connect_with_alpn(stream, &server_name, self.protocol.is_http2().then_some("h2"));
+            stream = Box::new(handshake.await.map_err(PageResult::Broken)?);
+        }
+
+        let sent = Instant::now();
+        let response = get(stream, self, &host).await.map_err(PageResult::Broken)?;
+
+        // Measure only the application's time: subtract the network round trip, estimated from the connect.
+        Ok(response.map(|arrived| (arrived - sent).saturating_sub(round_trip)))
+    }
+}
+
+/// Returns the headers that a browser and a proxy send for `host`, after `changes` have replaced or removed some.
+fn browser_headers(host: &str, changes: &[(String, String)]) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let is_unchanged = |(name, _): &(&str, &str)| changes.iter().all(|(changed, _)| changed != name);
+    let unchanged = HEADERS.into_iter().chain([("x-forwarded-host", host)]).filter(is_unchanged);
+
+    let changed = changes.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let headers = unchanged.chain(changed).filter(|(_, value)| !value.is_empty());
+    headers.map(|(name, value)| (name.into(), value.into())).collect()
+}
+
+/// Sends one request of a deploy's smoke test to an application of this machine.
+///
+/// # Errors
+/// If there is no complete response in time. The error is the result of the page.
+pub async fn send_request(request: &visit::Request, location: &Location) -> Result<visit::Response, PageResult> {
+    let destination = Destination::Local(location);
+    let host = request.host.clone().unwrap_or_else(|| destination.host().0);
+    let headers = browser_headers(&host, &request.headers);
+
+    let get =
+        Get { protocol: request.protocol, host: request.host.as_ref(), target: &request.target, headers: &headers };
+    let response = timeout(request.timeout, get.send(destination)).await;
+    let response = response.unwrap_or(Err(PageResult::TimedOut(request.timeout)))?;
+
+    let values =
+        |name| response.headers().get_all(name).iter().filter_map(|value| value.to_str().ok()).map(str::to_owned);
+    Ok(visit::Response {
+        status: response.status().as_u16(),
+        host,
+        location: values(LOCATION).next(),
+        cookies: values(SET_COOKIE).collect(),
+    })
+}
+
+/// Requests a page for a balancer's page check, with the timeout `limit`. For a page of the smoke test, it follows
+/// redirects within the application.
 pub async fn request_page(test: &SmokeTest, page: &Page, destination: Destination<'_>, limit: Duration) -> PageResult {
     let configured_host = page.host.as_ref().filter(|host| !host.is_empty()).or(test.host.as_ref());
-    let (host, server_name) = configured_host.map_or_else(|| destination.host(), |host| (host.clone(), host.clone()));
+    let host = configured_host.cloned().unwrap_or_else(|| destination.host().0);
+    let headers = if page.headers.is_empty() { browser_headers(&host, &[]) } else { page.headers.clone() };
 
     let work = async {
         let mut target = page.target.clone();
@@ -89,19 +159,9 @@ pub async fn request_page(test: &SmokeTest, page: &Page, destination: Destinatio
         let mut redirects = 0;
 
         loop {
-            let began = Instant::now();
-            let mut stream = destination.connect().await.map_err(|error| PageResult::NotSent(error.to_string()))?;
-            let round_trip = began.elapsed();
-            if test.protocol.is_tls() {
-                let handshake =
-                    tls_client::connect_with_alpn(stream, &server_name, test.protocol.is_http2().then_some("h2"));
-                stream = Box::new(handshake.await.map_err(PageResult::Broken)?);
-            }
-
-            let sent = Instant::now();
-            let response = get(stream, test, page, &host, &target).await.map_err(PageResult::Broken)?;
-            // Measure only the application's time: subtract the network round trip, estimated from the connect.
-            took += (*response.body() - sent).saturating_sub(round_trip);
+            let get = Get { protocol: test.protocol, host: configured_host, target: &target, headers: &headers };
+            let response = get.send(destination).await?;
+            took += *response.body();
 
             let next = redirect(&response, &host, &target).and_then(|path| test.target(&path));
             let may_follow = page.is_smoke_test() && redirects < REDIRECTS_MAX;
@@ -131,26 +191,17 @@ fn redirect<T>(response: &Response<T>, host: &str, target: &str) -> Option<Strin
     is_same_host.then(|| next[Position::BeforePath..Position::AfterQuery].to_owned())
 }
 
-/// Sends a GET request for `target`. Returns the response head, with its arrival time in place of the body.
-async fn get(
-    stream: Box<dyn Connection>,
-    test: &SmokeTest,
-    page: &Page,
-    host: &str,
-    target: &str,
-) -> Result<Response<Instant>, String> {
+/// Sends a request with the header `host` over `stream`. Returns the response head, with its arrival time in place of the
+/// body.
+async fn get(stream: Box<dyn Connection>, get: &Get<'_>, host: &str) -> Result<Response<Instant>, String> {
+    let Get { protocol, target, headers, .. } = *get;
     let mut request = Request::builder();
-    for (name, value) in &page.headers {
+    for (name, value) in headers {
         request = request.header(name.as_slice(), value.as_slice());
     }
-    if page.headers.is_empty() {
-        for (name, value) in HEADERS.into_iter().chain([("x-forwarded-host", host)]) {
-            request = request.header(name, value);
-        }
-    }
 
-    if test.protocol.is_http2() {
-        let scheme = if test.protocol.is_tls() { "https" } else { "http" };
+    if protocol.is_http2() {
+        let scheme = if protocol.is_tls() { "https" } else { "http" };
         return get_in_http2(stream, request.uri(format!("{scheme}://{host}{target}"))).await;
     }
 

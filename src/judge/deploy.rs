@@ -48,6 +48,7 @@ pub enum SmokeStep {
 enum Class {
     Served,
     ClientError,
+    RedirectLoop,
     Failure,
 }
 
@@ -56,9 +57,17 @@ impl Class {
         match result {
             PageResult::Status(..400, _) => Self::Served,
             PageResult::Status(400..500, _) => Self::ClientError,
+            PageResult::RedirectLoop => Self::RedirectLoop,
             _ => Self::Failure,
         }
     }
+}
+
+/// Returns the better one of two results of the same page.
+#[must_use]
+pub fn better_result(one: PageResult, other: PageResult) -> PageResult {
+    // Among equally bad results, prefer one that shows that the application has got the request.
+    std::cmp::min_by_key(one, other, |result| (Class::of(result), matches!(result, PageResult::NotSent(_))))
 }
 
 impl SmokeTrial {
@@ -76,7 +85,7 @@ impl SmokeTrial {
         match self.failure.take() {
             // `result` comes from the old program.
             Some(new) if Class::of(&new) > class => SmokeStep::Refused(new),
-            Some(new) if class == Class::Failure => SmokeStep::NoWorse(new),
+            Some(new) if class > Class::ClientError => SmokeStep::NoWorse(new),
             Some(_) => SmokeStep::Passed,
 
             // `result` comes from the new program.

@@ -25,6 +25,7 @@ mod rules;
 #[cfg(test)]
 mod simulation;
 mod suspect;
+pub mod visit;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -15,7 +15,7 @@ use crate::path::RequestPath;
 pub const SMOKE_PATHS_MAX: usize = 8;
 
 /// Timeout for one request of a smoke test, unless the application sets `response-timeout`.
-const TIMEOUT: Duration = Duration::from_secs(10);
+pub const SMOKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The requests of one application's smoke test.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,6 +69,8 @@ impl fmt::Display for Page {
 pub enum PageResult {
     /// A response with this status, and the time that the application took for it.
     Status(u16, Duration),
+    /// The redirects never lead to a page. Only the smoke test of a deploy has this result.
+    RedirectLoop,
     /// A broken response, with the error.
     Broken(String),
     /// No response within this time.
@@ -82,6 +84,7 @@ impl fmt::Display for PageResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Status(status, _) => write!(f, "returns {status}"),
+            Self::RedirectLoop => f.write_str("redirects in a loop"),
             Self::Broken(error) => write!(f, "fails: {error}"),
             Self::TimedOut(limit) => write!(f, "gets no response within {limit:.0?}"),
             Self::NotSent(error) => write!(f, "cannot connect: {error}"),
@@ -106,6 +109,17 @@ impl SmokeTest {
         let rest = rest.unwrap_or_else(|| request.written());
         let query = path.strip_prefix(request.written()).unwrap_or_default();
         Some(format!("/{}{query}", rest.strip_prefix('/').unwrap_or(rest)))
+    }
+}
+
+impl DomainPattern {
+    /// Returns the host with which scrimp's own requests test this domain. For a wildcard, that is a subdomain.
+    #[must_use]
+    pub fn probe_host(&self) -> String {
+        match self {
+            Self::Exact(name) => name.to_string(),
+            Self::Wildcard(name) => format!("scrimp-health.{name}"),
+        }
     }
 }
 
@@ -137,7 +151,7 @@ impl App {
         let chain = self.settings.chain(&RuleInput::get(RequestPath::read(path).written()));
         let timeout = chain.rules().find_map(|rule| rule.response_timeout_ms);
         let timeout = timeout.map(|ms| Duration::from_millis(ms.get().into()));
-        Page { path: path.to_owned(), target, timeout: timeout.unwrap_or(TIMEOUT), ..Page::default() }
+        Page { path: path.to_owned(), target, timeout: timeout.unwrap_or(SMOKE_TIMEOUT), ..Page::default() }
     }
 
     /// Returns the `Host` of health checks and smoke tests: `canonical`, or else the first exact domain in the
@@ -149,10 +163,7 @@ impl App {
         }
 
         let exact = self.domains.iter().find(|domain| matches!(domain, DomainPattern::Exact(_)));
-        exact.or_else(|| self.domains.first()).map(|domain| match domain {
-            DomainPattern::Exact(name) => name.to_string(),
-            DomainPattern::Wildcard(name) => format!("scrimp-health.{name}"),
-        })
+        exact.or_else(|| self.domains.first()).map(DomainPattern::probe_host)
     }
 
     /// Returns a message for each mistake in the key `smoke-test`.
