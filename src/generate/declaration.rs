@@ -32,7 +32,7 @@ pub(crate) const READY_PATH: &str = "ready-path";
 /// `backend_tls` and `certificate_name`.
 pub(crate) const BACKEND_TLS: &str = "lb.backend-tls";
 
-const TRANSPORTS: [Transport; 3] = [Transport::Http, Transport::Tcp, Transport::Udp];
+pub(crate) const TRANSPORTS: [Transport; 3] = [Transport::Http, Transport::Tcp, Transport::Udp];
 
 /// The `[lb]` settings that nginx and HAProxy templates receive as variables, and can declare support for.
 const LB_KEYS: [&str; 16] = [

@@ -28,12 +28,14 @@
 //!   from ACME) and `passwords.rs` (password files for nginx).
 //! - Specific to one program: `nginx.rs`, `include.rs` and `haproxy.rs`. `program.rs` runs their commands.
 //! - `direct.rs` reports to `scrimp remove` which backends are still in use.
+//! - `dry_run.rs` tells a deploy whether its applications are served, or would be.
 //! - `ready_path.rs` responds to the requests for the ready path that nginx or HAProxy passes on.
 
 pub mod apply;
 pub mod certificate;
 mod declaration;
 mod direct;
+pub mod dry_run;
 pub mod haproxy;
 pub mod include;
 mod managed;
@@ -64,6 +66,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use apply::{Apply, Outcome};
 use certificate::CertificateNames;
+use dry_run::{DryRun, DryRuns};
 use managed::{AcmeCertificates, CertificateDirectory};
 use rejected::{Check, Group, Groups, Rejected, Search};
 use reload_limiter::ReloadLimiter;
@@ -76,12 +79,12 @@ use scrimp_model::certificate::{Managed, ManagedSummary};
 use scrimp_model::name::{HTTPS_PORT, Port};
 use scrimp_model::pass::Pass;
 use scrimp_model::pool::{Pools, Route};
-use scrimp_report::{GenerateCounters, GenerateReport};
+use scrimp_report::{GenerateCounters, GenerateReport, UnservedRoute};
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 pub use settings::LbSettings;
 pub use template::{Template, TemplateError};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::variables::Environment;
@@ -204,6 +207,7 @@ pub struct Generator {
     /// Whether other members are known to have offered applications before scrimp was restarted. If not, and service
     /// discovery supplies the backends, the first configuration file is written without waiting for members to join.
     pub expects_members: bool,
+    dry_runs: DryRuns,
 }
 
 /// Renders the nginx or HAProxy configuration for the pools. Separate from [`Generator`] so that it can run on another
@@ -272,7 +276,8 @@ impl Renderer {
             match (model, text) {
                 (Some(model), Some(text)) => {
                     warnings.extend(omitted::warnings(&self.source, declaration, &model, &routes, &forgeable));
-                    return Ok(Rendered { omitted: warnings, text, user_lists: model.shared.user_lists });
+                    let unserved = self.unserved(pools, &routes);
+                    return Ok(Rendered { omitted: warnings, unserved, text, user_lists: model.shared.user_lists });
                 }
                 (model, _) => {
                     // The configuration is too large, so try again without the nodes whose routes take the most space.
@@ -304,6 +309,8 @@ struct Rendered {
     text: String,
     /// Warnings about applications that `text` omits, or serves with other settings than they request.
     omitted: Vec<Failure>,
+    /// The routes at which `text` does not serve the application.
+    unserved: Vec<UnservedRoute>,
     /// The lists of users for password-protected paths. `text` may contain their password hashes, or refer to their
     /// password files.
     user_lists: Vec<rules::UserList>,
@@ -331,6 +338,7 @@ impl Generator {
             counters,
             files_hash: hash_files(&config),
             expects_members: true,
+            dry_runs: DryRuns::new(),
             target: config.target,
         })
     }
@@ -354,6 +362,12 @@ impl Generator {
     pub fn ready_address(&self) -> Option<ready_path::Address> {
         let Renderer { template, environment, .. } = &*self.renderer;
         template.has_ready_path().then_some(environment.ready_address)
+    }
+
+    /// Returns the channel for dry runs, to which this generator replies while it runs.
+    #[must_use]
+    pub fn dry_runs(&self) -> mpsc::Sender<DryRun> {
+        self.dry_runs.sender.clone()
     }
 
     /// Makes nginx load its configuration again even if the generated file does not change.
@@ -457,9 +471,16 @@ struct Attempt {
     /// Warnings about applications that the generated file omits or does not serve as configured, and about too many
     /// worker processes left over from earlier reloads.
     warnings: Vec<Failure>,
+    /// The routes at which the generated file does not serve the application.
+    unserved: Vec<UnservedRoute>,
 }
 
 impl Attempt {
+    /// Creates the result of an attempt that has failed before it had a file to load.
+    fn failed(error: Error) -> Self {
+        Self { outcome: Err(error), warnings: Vec::new(), unserved: Vec::new() }
+    }
+
     /// Whether the new configuration file stays in place: nginx or HAProxy has loaded it, or will load it when it
     /// starts.
     fn is_installed(&self) -> bool {
@@ -478,7 +499,15 @@ impl Run {
         let target = generator.target.display().to_string();
         let last_ok = if last.target == target { last.last_ok } else { None };
         let ok = last_ok.is_some() && last.error.is_none();
-        report.send_replace(Arc::new(GenerateReport { target, ok, last_ok, ..GenerateReport::clone(&last) }));
+        let declaration = &generator.renderer.template.declaration;
+        let transports = declaration::TRANSPORTS.into_iter().filter(|kind| declaration.serves(*kind)).collect();
+        report.send_replace(Arc::new(GenerateReport {
+            target,
+            ok,
+            last_ok,
+            transports,
+            ..GenerateReport::clone(&last)
+        }));
         if is_first && !generator.apply.has_file() {
             direct::change(&report, |backends| backends.in_file = Some(Vec::new()));
         }
@@ -507,7 +536,7 @@ impl Run {
         shutdown: CancellationToken,
     ) {
         if let Err(error) = self.generator.apply.recover().await {
-            self.report(Err(error), Vec::new());
+            self.report(Attempt::failed(error), 0);
         }
 
         loop {
@@ -524,6 +553,7 @@ impl Run {
                 },
                 // Without automatic HTTPS the channel is closed. The pattern then fails, which disables this branch.
                 Ok(()) = managed.changed() => self.limiter.changed(Instant::now()),
+                Some(request) = self.generator.dry_runs.next() => self.dry_run(request).await,
                 () = sleep_until(due) => {
                     // Steps 2 to 7 of the module documentation: render, check, install and reload. `select!` never
                     // cancels a handler, so a shutdown cannot interrupt them.
@@ -709,17 +739,17 @@ impl Run {
             self.has_written = true;
         }
 
-        self.report(attempt.outcome, attempt.warnings);
+        self.report(attempt, pools.revision);
     }
 
     /// Renders the configuration file, leaving out the backends and ports that made earlier attempts fail. Then checks,
     /// installs and loads it.
     async fn write(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) -> Attempt {
         // Steps 2 and 3: compute the variables, and render.
-        let (Rendered { text, omitted, user_lists }, acme) =
+        let (Rendered { text, omitted, unserved, user_lists }, acme) =
             match self.prepare(pools, managed, self.rejected.groups()).await {
                 Ok(prepared) => prepared,
-                Err(error) => return Attempt { outcome: Err(error), warnings: Vec::new() },
+                Err(error) => return Attempt::failed(error),
             };
 
         // Steps 4 to 6: check, swap and reload.
@@ -731,7 +761,7 @@ impl Run {
             passwords::tidy(&self.generator.renderer.environment.passwords, &user_lists);
         }
 
-        Attempt { outcome, warnings: [self.rejected.warnings(pools), omitted].concat() }
+        Attempt { outcome, warnings: [self.rejected.warnings(pools), omitted].concat(), unserved }
     }
 
     async fn ports_in_use(&self, ports: BTreeSet<Port>) -> BTreeSet<Port> {
@@ -830,10 +860,13 @@ impl Run {
         search.finish(pools)
     }
 
-    /// Publishes the outcome in the report. The problems that `scrimp status` lists are derived from that report.
-    fn report(&self, outcome: Result<Outcome, Error>, warnings: Vec<Failure>) {
+    /// Publishes the result of an attempt for the pools with this `revision`. The problems that `scrimp status` lists
+    /// are derived from that report.
+    fn report(&self, Attempt { outcome, warnings, unserved }: Attempt, revision: u64) {
         let last = self.report.get();
         let mut next = GenerateReport { ok: outcome.is_ok(), error: None, warnings, ..GenerateReport::clone(&last) };
+        next.revision = revision;
+        next.unserved = Arc::new(unserved);
         next.is_down = matches!(outcome, Err(Error::NotRunning(_)));
         next.lacks_https = self.rejected.ports().contains(&HTTPS_PORT);
 

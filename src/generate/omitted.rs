@@ -206,14 +206,16 @@ fn nginx_http2(pool: &PoolModel) -> Vec<Failure> {
 /// Returns a warning that `app` is not served, if one of the `missing` settings is required. These are the
 /// application's settings that the template does not implement.
 fn closed(source: &TemplateSource, app: &AppName, missing: &BTreeSet<AppKey>) -> Option<Failure> {
+    Some(missing_required_keys(source, missing)?.context(format!("application {app} is not served")))
+}
+
+/// Returns a message about the settings in `missing` without which an application must not be served, or `None` if all
+/// are optional.
+pub(crate) fn missing_required_keys(source: &TemplateSource, missing: &BTreeSet<AppKey>) -> Option<Failure> {
     let required: Vec<String> =
         missing.iter().filter(|key| key.is_required).map(|key| format!("`{}`", key.name)).collect();
-    (!required.is_empty()).then(|| {
-        Failure::new(
-            format!("application {app} is not served: the template does not apply {}", required.join(", ")),
-            fix_hint(source),
-        )
-    })
+    (!required.is_empty())
+        .then(|| Failure::new(format!("the template does not apply {}", required.join(", ")), fix_hint(source)))
 }
 
 /// Returns the warning for an optional `key` of `app` that the template does not apply.

@@ -11,13 +11,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use scrimp_model::app::{App, AppState, OFFER_BYTES_MAX, Offer, Protocol};
-use scrimp_model::deploy::Deploys;
+use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploys};
 pub(crate) use scrimp_model::document::digest_of;
 use scrimp_model::invitation::Permissions;
 use scrimp_model::key::KeyId;
 use scrimp_model::member::{NodeId, Role};
 use scrimp_model::name::{AppName, NodeName, Port, Release, Weight};
 use scrimp_model::pass::Pass;
+use scrimp_model::rollout::{QUERY_BYTES_MAX, Query, Question};
 use scrimp_model::wire::{self, Variant};
 use scrimp_model::worker::{WORKERS_MAX, Worker};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -130,7 +131,7 @@ pub(crate) enum Presence {
 }
 
 /// Maximum size of an encoded [`Catalog`]. Each worker (a program without an application) adds at most 174 bytes.
-pub(crate) const CATALOG_BYTES_MAX: usize = OFFER_BYTES_MAX + 175 * WORKERS_MAX;
+pub(crate) const CATALOG_BYTES_MAX: usize = OFFER_BYTES_MAX + 175 * WORKERS_MAX + QUERY_BYTES_MAX;
 
 /// An [`Offer`] without the states of its applications, which change more often.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -138,11 +139,13 @@ pub(crate) struct Catalog {
     pub(crate) apps: Vec<App>,
     #[serde(with = "wire::parts")]
     pub(crate) workers: Vec<Worker>,
+    #[serde(with = "wire::added")]
+    pub(crate) query: Option<Query>,
 }
 
 impl From<Vec<App>> for Catalog {
     fn from(apps: Vec<App>) -> Self {
-        Self { apps, workers: Vec::new() }
+        Self { apps, ..Self::default() }
     }
 }
 
@@ -271,17 +274,17 @@ pub(crate) fn decode_apps(bytes: &[u8], digest: &AppsDigest) -> Result<Catalog, 
 }
 
 /// Combines applications with their states. Returns `None` if the lengths differ.
-pub(crate) fn build_offer(Catalog { apps, workers }: &Catalog, states: &[AppState]) -> Option<Arc<Offer>> {
+pub(crate) fn build_offer(Catalog { apps, workers, query }: &Catalog, states: &[AppState]) -> Option<Arc<Offer>> {
     if apps.len() != states.len() {
         return None;
     }
 
     let apps = apps.iter().cloned().zip(states.iter().copied()).collect();
-    Some(Arc::new(Offer { apps, workers: workers.clone() }))
+    Some(Arc::new(Offer { apps, workers: workers.clone(), query: query.clone() }))
 }
 
 /// Checks received applications. They must be in the order of [`Offer`], because states refer to them by position.
-fn check_apps(Catalog { apps, workers }: &mut Catalog) -> Result<(), String> {
+fn check_apps(Catalog { apps, workers, query }: &mut Catalog) -> Result<(), String> {
     if workers.len() > WORKERS_MAX || !workers.is_sorted_by(|one, next| one.name < next.name) {
         return Err(format!("the workers are not sorted, or more than {WORKERS_MAX}"));
     }
@@ -292,14 +295,23 @@ fn check_apps(Catalog { apps, workers }: &mut Catalog) -> Result<(), String> {
         return Err("the applications are not normalised and sorted".to_owned());
     }
 
-    let offer = Offer::new(apps.iter().map(|app| (app.clone(), AppState::Ready)).collect());
+    match query.as_mut().map(|query| &mut query.question) {
+        Some(Question::DryRun(proposed)) => proposed.iter_mut().for_each(App::normalize),
+        Some(Question::Rollout(names)) if names.len() > DEPLOY_APPS_MAX => {
+            return Err(format!("the query is about more than {DEPLOY_APPS_MAX} applications"));
+        }
+        _ => {}
+    }
+
+    let apps = apps.iter().map(|app| (app.clone(), AppState::Ready)).collect();
+    let offer = Offer { query: query.clone(), ..Offer::new(apps) };
     offer.check().map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, DeployOutcome, Takeover};
+    use scrimp_model::deploy::{Deploy, DeployOutcome, Takeover};
 
     use super::*;
     use crate::keyring::samples;

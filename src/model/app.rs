@@ -29,6 +29,7 @@ use serde::{Deserialize, Serialize};
 pub use settings::AppSettings;
 
 use crate::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
+use crate::rollout::Query;
 use crate::tunnel::INTERNAL_LISTEN;
 use crate::worker::Worker;
 
@@ -342,6 +343,8 @@ pub struct Offer {
     pub apps: Vec<(App, AppState)>,
     /// The background programs that serve no application, sorted by name. Only balancers receive those of other nodes.
     pub workers: Vec<Worker>,
+    /// The question of a deploy that waits for the balancers. Only balancers receive that of another node.
+    pub query: Option<Query>,
 }
 
 /// The limit that an offer exceeds, or the rule that it breaks.
@@ -365,7 +368,7 @@ impl Offer {
     /// Creates an offer without workers.
     #[must_use]
     pub fn new(apps: Vec<(App, AppState)>) -> Self {
-        Self { apps, workers: Vec::new() }
+        Self { apps, workers: Vec::new(), query: None }
     }
 
     /// Checks the limits for one node. Call it before advertising an offer, and for every offer that arrives.
@@ -373,16 +376,22 @@ impl Offer {
     /// # Errors
     /// Returns the first limit or rule that the offer breaks.
     pub fn check(&self) -> Result<(), OfferError> {
-        if self.apps.len() > APPS_MAX {
-            return Err(OfferError::Apps(self.apps.len()));
+        // The applications of a dry run count too, because a balancer must hold and validate them like offered ones.
+        let proposed = self.query.as_ref().map_or(&[][..], |query| query.question.proposed_apps());
+        let all_apps = || self.apps.iter().map(|(app, _)| app).chain(proposed);
+
+        let count = all_apps().count();
+        if count > APPS_MAX {
+            return Err(OfferError::Apps(count));
         }
 
-        let domains = self.apps.iter().map(|(app, _)| app.domains.len() * app.paths.len()).sum();
+        let domains = all_apps().map(|app| app.domains.len() * app.paths.len()).sum();
         if domains > DOMAINS_MAX {
             return Err(OfferError::Domains(domains));
         }
 
-        let bytes = self.encode().len();
+        let proposed_bytes: usize = proposed.iter().map(|app| crate::wire::encode(app).len()).sum();
+        let bytes = self.encode().len() + proposed_bytes;
         if bytes > OFFER_BYTES_MAX {
             return Err(OfferError::Bytes(bytes));
         }

@@ -75,6 +75,8 @@ pub struct Load {
     pub revoked: CancellationToken,
     /// The credential (pass) of the last node that has offered the application.
     pass: Mutex<Option<Arc<Pass>>>,
+    /// Whether a connect probe of this balancer has reached the application at least once.
+    pub is_probed: AtomicBool,
     /// Whether the application is starting or draining.
     is_unready: AtomicBool,
     /// The drain in progress.

@@ -61,6 +61,7 @@ pub mod pool;
 pub mod proxy_settings;
 pub mod ready_path;
 pub mod redact;
+pub mod rollout;
 pub mod shared_settings;
 pub mod smoke;
 #[cfg(any(test, feature = "testing"))]

@@ -2,7 +2,8 @@
 //!
 //! A binary message is encoded with postcard, which has no names for fields. It can grow in three ways:
 //!
-//! - New fields follow the last one. [`decode`] ignores them. The version that adds one must accept that it is missing.
+//! - New fields follow the last one. [`decode`] ignores them. The version that adds one must accept that it is missing:
+//!   see [`added`].
 //! - A [`Part`] has a length prefix. It can therefore gain fields at its own end, and a reader can skip one that it
 //!   does not understand.
 //! - An enum without fields gets new variants at its end. A [`Variant`] reads them as unknown.
@@ -106,6 +107,21 @@ pub mod part {
 
     pub fn deserialize<'de, D: Deserializer<'de>, T: DeserializeOwned + Default>(input: D) -> Result<T, D::Error> {
         Ok(Part::deserialize(input)?.0.unwrap_or_default())
+    }
+}
+
+/// For `#[serde(with)]`: encodes an optional field that was added at the end of a message. It is read as `None` if the
+/// message ends before it, or if this version does not understand it.
+#[expect(missing_docs, clippy::missing_errors_doc, reason = "only serde calls these")]
+pub mod added {
+    pub use super::part::serialize;
+    use super::{Deserialize as _, DeserializeOwned, Deserializer, Part};
+
+    pub fn deserialize<'de, D: Deserializer<'de>, T: DeserializeOwned>(input: D) -> Result<Option<T>, D::Error> {
+        match Part::<Option<T>>::deserialize(input) {
+            Ok(Part(Some(value))) => Ok(value),
+            Ok(Part(None)) | Err(_) => Ok(None),
+        }
     }
 }
 

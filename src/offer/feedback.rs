@@ -220,7 +220,8 @@ impl Feedback {
 }
 
 /// Returns a problem for each login server that an application of `member` requires, but no backend offers.
-fn missing_login_servers(member: &Member, pools: &Pools) -> BTreeSet<OfferProblem> {
+#[must_use]
+pub fn missing_login_servers(member: &Member, pools: &Pools) -> BTreeSet<OfferProblem> {
     let mut problems = BTreeSet::new();
     for (app, _) in member.offer.iter().flat_map(|offer| &offer.apps) {
         for rule in app.settings.rules.iter().chain([&app.settings.root]) {

@@ -18,6 +18,7 @@ mod database;
 mod deploy;
 mod drain;
 mod overrides;
+mod rollout;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use std::time::{Duration, SystemTime};
 
 pub use drain::OwnFeedback;
 use overrides::Overrides;
+pub use rollout::Baseline;
 use scrimp_config::AppConfig;
 use scrimp_gossip::Gossip;
 use scrimp_health::Target;
@@ -32,6 +34,7 @@ use scrimp_model::app::{App, AppState, Offer, Promotion, Protocol};
 use scrimp_model::deploy::Deploys;
 use scrimp_model::member::{Member, Role, Roster};
 use scrimp_model::name::{AppName, NodeName, Port, ProgramName, Release};
+use scrimp_model::rollout::Query;
 use scrimp_model::tunnel::{LocalApps, LocalTarget};
 use scrimp_model::worker::{WORKERS_MAX, Worker};
 use scrimp_report::requests::{BackendAction, BackendError, BackendRequest};
@@ -75,6 +78,8 @@ pub struct Offering {
     /// Held while this node reacts to the election of a database's primary, so that `scrimp undrain` and the
     /// automatic drain of a standby do not interleave.
     election_lock: Arc<Mutex<()>>,
+    /// Held while the offer has the query of a deploy.
+    query_lock: Arc<Mutex<()>>,
 }
 
 /// The channels to and from the task that runs the health checks.
@@ -125,6 +130,13 @@ struct Apps {
     /// The applications of replaced programs (a subset of `old`) whose drain has reached its deadline, so that
     /// balancers close their remaining connections.
     closing: Vec<AppConfig>,
+    /// The applications of a replaced program that still serve where a balancer cannot use the new one: see
+    /// [`Offering::keep_in_reserve`].
+    reserve: Vec<AppConfig>,
+    /// The question of a deploy that waits for the balancers.
+    query: Option<Query>,
+    /// The number of the last query.
+    queries: u32,
     /// The applications in containers, with the ports at which these are published.
     containers: Vec<AppConfig>,
     /// Applications that this balancer does not offer, because a backend on the same machine does.
@@ -203,7 +215,8 @@ impl Apps {
             let is_run_by_scrimp = config.program.is_some() || config.files.is_some();
             (config.app.with_largest_settings(is_run_by_scrimp), AppState::Ready)
         };
-        Offer::new(self.all().map(entry).collect()).check().map_err(|error| error.to_string())
+        let offer = Offer { query: self.query.clone(), ..Offer::new(self.all().map(entry).collect()) };
+        offer.check().map_err(|error| error.to_string())
     }
 }
 
@@ -253,6 +266,7 @@ impl Offering {
             deploys: watch::Sender::default(),
             own_feedback,
             election_lock: Arc::default(),
+            query_lock: Arc::default(),
         };
         offering.set_apps(apps);
 
@@ -498,7 +512,7 @@ impl Offering {
         // first, because the next line overwrites the health states with drain states.
         let replaced = self.drained_ports(&apps, &reports);
         self.apply_drains_and_notice(&mut reports);
-        drain_replaced(&mut reports, &replaced, &apps.closing);
+        drain_replaced(&mut reports, &replaced, &apps);
         self.fill_runtime_settings(&mut reports, &apps);
 
         // Tell this node's end of the tunnel about the applications before gossiping the offer. The tunnel then already
@@ -507,7 +521,7 @@ impl Offering {
 
         set_state_times(&mut reports, &self.published.reports.get(), SystemTime::now());
         let workers = apps.workers.into_values().take(WORKERS_MAX).collect();
-        let offer = Offer { workers, ..offer_of(&reports) };
+        let offer = Offer { workers, query: apps.query, ..offer_of(&reports) };
         self.published.reports.send_replace(Arc::new(reports));
         self.gossip.set_offer(offer).await;
     }
@@ -666,12 +680,20 @@ pub fn target(app: &AppConfig) -> Target {
     }
 }
 
-/// Drains the applications in `replaced`, whose traffic goes to another process during a deploy. Those that are also in
-/// `closing` have reached their drain deadline, and get the state `Closing` instead.
-fn drain_replaced(reports: &mut [LocalAppReport], replaced: &[AppKey], closing: &[AppConfig]) {
+/// Drains the applications in `replaced`, whose traffic goes to another process during a deploy.
+fn drain_replaced(reports: &mut [LocalAppReport], replaced: &[AppKey], apps: &Apps) {
     for report in reports.iter_mut().filter(|report| contains_key(replaced, &report.app)) {
-        report.state = if contains_app(closing, &report.app) { AppState::Closing } else { AppState::Draining };
+        // An application that is unhealthy, or that the user has drained, must not serve as a reserve.
+        let may_serve = matches!(report.state, AppState::Ready | AppState::Busy | AppState::Finishing);
+
         report.reason = None;
+        report.state = if contains_app(&apps.closing, &report.app) {
+            AppState::Closing
+        } else if may_serve && contains_app(&apps.reserve, &report.app) {
+            AppState::Finishing
+        } else {
+            AppState::Draining
+        };
     }
 }
 

@@ -460,6 +460,9 @@ pub struct JoinReport {
     /// upgrade.
     #[serde(skip)]
     pub traffic: BTreeMap<NodeId, (NodeName, TrafficReport)>,
+    /// The number of the query in this node's offer, to which each [`OfferFeedback::verdict`] in `feedback` replies.
+    #[serde(skip)]
+    pub query: Option<u32>,
 }
 
 impl JoinReport {
@@ -490,6 +493,40 @@ pub struct OfferFeedback {
     /// Up to two floating IP addresses that the backend should probe. Each is paired with the balancer's own address,
     /// so that the backend can tell a broken floating IP from having no route to the balancer.
     pub floating: Vec<(IpAddr, IpAddr)>,
+    /// The reply to the query in the backend's offer. `None` if the offer has no query. In a [`JoinReport`], it is also
+    /// `None` until the balancer has seen the query.
+    #[serde(with = "wire::added")]
+    pub verdict: Option<Verdict>,
+}
+
+/// A balancer's reply to the [query](scrimp_model::rollout::Query) of a deploy, ordered from best to worst. Each
+/// failure is a sentence without a subject, so prefix it with the balancer's name.
+// Gossip encodes a variant by its index, so never reorder them.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Verdict {
+    /// The balancer serves the applications, or would do so. Also the reply of a balancer that cannot serve their kind.
+    Passed,
+    /// The balancer is still connecting to the applications, or loading its configuration.
+    Pending,
+    /// The balancer does not serve an application, or not in full.
+    Refuses(RemoteFailure),
+    /// The balancer cannot connect to an application.
+    CannotConnect(RemoteFailure),
+    /// nginx or HAProxy runs, but does not load a new configuration. It keeps using the applications' old ports.
+    CannotLoad(RemoteFailure),
+}
+
+impl Verdict {
+    /// Returns what is wrong, as a sentence that begins with `balancer`. Returns `None` if nothing is wrong so far.
+    #[must_use]
+    pub fn failure(&self, balancer: &NodeName) -> Option<Failure> {
+        match self {
+            Self::Passed | Self::Pending => None,
+            Self::Refuses(cause) | Self::CannotConnect(cause) | Self::CannotLoad(cause) => {
+                Some(cause.failure().reword(|text| format!("balancer {balancer} {text}")))
+            }
+        }
+    }
 }
 
 /// Deserializes a list of problems. A problem that only a newer version knows becomes `More(1)`, so that it is still
@@ -566,8 +603,12 @@ impl<T: Into<Failure>> From<T> for RemoteFailure {
 }
 
 impl RemoteFailure {
+    fn failure(&self) -> Failure {
+        Failure::from((self.0.to_string(), self.1.clone().map(Into::into)))
+    }
+
     fn context(&self, text: impl Into<String>) -> Failure {
-        Failure::from((self.0.to_string(), self.1.clone().map(Into::into))).context(text)
+        self.failure().context(text)
     }
 }
 
@@ -907,6 +948,26 @@ pub struct GenerateReport {
     /// The backends to which nginx or HAProxy may connect directly, without scrimp's tunnel.
     #[serde(skip)]
     pub direct: Arc<DirectBackends>,
+    /// The revision of the pools for which `ok`, `error` and `unserved` hold.
+    #[serde(skip)]
+    pub revision: u64,
+    /// The transports that the template serves.
+    #[serde(skip)]
+    pub transports: Vec<Transport>,
+    /// The routes that the newest configuration leaves out or closes, although the template serves their transport.
+    #[serde(skip)]
+    pub unserved: Arc<Vec<UnservedRoute>>,
+}
+
+/// A route at which nginx or HAProxy does not serve its application.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnservedRoute {
+    /// The application of the route.
+    pub app: AppName,
+    /// The nodes that offer the route.
+    pub nodes: Arc<BTreeSet<NodeName>>,
+    /// Why the route is not served, with a hint.
+    pub cause: Failure,
 }
 
 /// The credentials of the invited backends to which nginx or HAProxy connects directly, without the tunnel.

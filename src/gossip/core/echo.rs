@@ -184,7 +184,11 @@ impl super::Peer {
     fn is_probed(&self) -> bool {
         let is_staying = self.record.as_ref().is_some_and(|record| record.presence != Presence::Leaving)
             && self.state != MemberState::Left;
-        let has_work = self.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty() || !offer.workers.is_empty());
+        // A backend's first deploy asks its query before it offers an application.
+        let has_work = self
+            .offer
+            .as_ref()
+            .is_some_and(|offer| !offer.apps.is_empty() || !offer.workers.is_empty() || offer.query.is_some());
 
         is_staying && (self.is_balancer() || has_work)
     }

@@ -13,18 +13,18 @@ use std::time::{Duration, Instant};
 use scrimp_model::deploy::{Takeover, TrafficReport};
 use scrimp_model::name::NodeName;
 use scrimp_model::wire;
-use scrimp_report::{OfferFeedback, OfferProblem};
+use scrimp_report::{OfferFeedback, OfferProblem, Verdict};
 use serde::{Deserialize, Serialize};
 
-use super::{Core, Dropped, Message, NodeId, Offer, Peer, Roster};
+use super::{Apps, Core, Dropped, Message, NodeId, Offer, Peer, Roster};
 use crate::record::RECORD_BYTES_MAX;
 
 /// Time after which a backend forgets the problems that a balancer has reported about its offer, unless the balancer
 /// repeats them.
 const FORGET_AFTER: Duration = Duration::from_secs(15);
 
-/// Maximum encoded length of the fixed part of a balancer's feedback to a backend. That excludes the problems and the
-/// traffic report, but includes a final [`OfferProblem::More`].
+/// Maximum encoded length of the fixed part of a balancer's feedback to a backend. That excludes the problems, the
+/// traffic report and the verdict, but includes a final [`OfferProblem::More`].
 const FRAME_BYTES_MAX: usize = 38;
 
 /// How many copies of its first feedback message a balancer sends to a backend, in case of packet loss. If none arrives
@@ -40,9 +40,15 @@ pub(super) struct Feedback {
 }
 
 /// Truncates the list of problems so that the feedback fits into a datagram, and appends how many were left out.
-fn shorten(OfferFeedback { problems, traffic, floating, .. }: &mut OfferFeedback) {
+fn shorten(OfferFeedback { problems, traffic, floating, verdict, .. }: &mut OfferFeedback) {
+    // A failure and a traffic report may not fit together. The failure rolls the deploy back, so it matters more.
+    if *verdict > Some(Verdict::Pending) {
+        *traffic = TrafficReport::None;
+    }
+
+    let verdict_bytes = wire::encode(&wire::Part(Some(&*verdict))).len();
     let floating_bytes: usize = floating.iter().map(|pair| wire::encode(pair).len()).sum();
-    let mut bytes = FRAME_BYTES_MAX + wire::encode(traffic).len() + floating_bytes;
+    let mut bytes = FRAME_BYTES_MAX + wire::encode(traffic).len() + floating_bytes + verdict_bytes;
 
     let mut count = 0;
     for problem in &*problems {
@@ -174,8 +180,13 @@ impl Core {
         for peer in self.peers.values().filter(|peer| peer.is_active_balancer()) {
             let Some(record) = &peer.record else { continue };
             let received = peer.feedback.last_received();
-            let open = received.filter(|last| last.version >= self.record.version).and_then(|last| last.offer.open);
+            let current = received.filter(|last| last.version >= self.record.version);
+            let open = current.and_then(|last| last.offer.open);
             let idle = received.map(|last| last.offer.idle).unwrap_or_default();
+
+            // A balancer that has seen the query, but sends no verdict, has a version that does not know the question.
+            // It must not block each deploy until it is upgraded.
+            let verdict = current.map(|last| last.offer.verdict.clone().unwrap_or(Verdict::Passed));
 
             // Two balancers may have the same name. Merge their feedback into one entry.
             let entry = by_name
@@ -183,8 +194,9 @@ impl Core {
                 .and_modify(|other| {
                     other.open = other.open.zip(open).map(|(a, b)| a.saturating_add(b));
                     other.idle = other.idle.and(idle);
+                    other.verdict = other.verdict.take().zip(verdict.clone()).map(|(a, b)| a.max(b));
                 })
-                .or_insert_with(|| OfferFeedback { open, idle, ..OfferFeedback::default() });
+                .or_insert_with(|| OfferFeedback { open, idle, verdict, ..OfferFeedback::default() });
             if let Some(last) = received {
                 entry.floating.extend(last.offer.floating.iter().take(2));
                 entry.problems.extend(last.offer.problems.iter().cloned());
@@ -195,6 +207,12 @@ impl Core {
             feedback.problems.sort();
         }
         by_name
+    }
+
+    /// Returns the number of the query in this node's offer, or `None` if there is no query.
+    pub(super) fn query_number(&self) -> Option<u32> {
+        let Apps::Inline(catalog) = &self.record.apps else { return None };
+        catalog.query.as_ref().map(|query| query.number)
     }
 
     /// Returns the active balancers that have confirmed an offer of this node by sending feedback. If this node has no
@@ -239,11 +257,16 @@ impl Peer {
         let record = self.record.as_ref()?;
         let version = record.version;
         if let Some(error) = self.fetch_error() {
-            let problems = vec![OfferProblem::NotFetched(error.clone().into())];
+            let problem = OfferProblem::NotFetched(error.clone().into());
+            // The offer may have a query. Report the failure instead of a verdict that would confirm a deploy.
+            let verdict = Some(Verdict::CannotLoad(problem.failure().into()));
             // If this balancer has never received an offer from the backend, it routes nothing there, so it can report
             // zero open requests.
             let open = self.offer.is_none().then_some(0);
-            return Some(Feedback { version, offer: OfferFeedback { problems, open, ..OfferFeedback::default() } });
+
+            let mut offer = OfferFeedback { problems: vec![problem], open, verdict, ..OfferFeedback::default() };
+            shorten(&mut offer);
+            return Some(Feedback { version, offer });
         }
 
         // A count of open requests from during a watched deploy must not confirm the end of that watch. The backend

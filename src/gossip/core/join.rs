@@ -531,6 +531,7 @@ impl Core {
             problems: self.problems(),
             feedback: self.feedback(),
             traffic: self.traffic(),
+            query: self.query_number(),
             has_offer: self.balancers_with_offer(),
         }
     }

@@ -603,6 +603,7 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
         open: Some(u32::MAX),
         idle: scrimp_report::IdleApps::all_but([]),
         traffic: traffic.clone(),
+        verdict: Some(scrimp_report::Verdict::Pending),
     };
 
     let feedback = HashMap::from([(other.node, feedback)]);

@@ -2,9 +2,10 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use scrimp_model::backend::{CONNECT_PROBE_TIMEOUT, ConnectFailure};
+use scrimp_model::backend::{CONNECT_PROBE_TIMEOUT, ConnectFailure, Load};
 use scrimp_model::pool::{Endpoint, Path};
 use scrimp_model::tunnel::TunnelTarget;
 use scrimp_tunnel::Tunnels;
@@ -47,13 +48,17 @@ pub(super) async fn run(
     tunnels: &Tunnels,
 ) -> TestResult {
     let delay = |target: &TunnelTarget| TUNNEL_ROUND_TRIPS * tunnels.round_trip(target.node);
+    let load = &endpoint.load;
     let result = match (&endpoint.tunnel, request) {
-        (Some(target), Some(request)) => send_request(tunnels.open(target), request, delay(target)).await,
+        (Some(target), Some(request)) => send_request(record(tunnels.open(target), load), request, delay(target)).await,
         (Some(target), None) => {
-            connect(tunnels.probe(target), CONNECT_PROBE_TIMEOUT + delay(target)).await.map(|()| Reaction::Normal)
+            let limit = CONNECT_PROBE_TIMEOUT + delay(target);
+            connect(record(tunnels.probe(target), load), limit).await.map(|()| Reaction::Normal)
         }
-        (None, Some(request)) => send_request(TcpStream::connect(address), request, Duration::ZERO).await,
-        (None, None) => connect(test_connect(address), CONNECT_PROBE_TIMEOUT).await.map(|()| Reaction::Normal),
+        (None, Some(request)) => send_request(record(TcpStream::connect(address), load), request, Duration::ZERO).await,
+        (None, None) => {
+            connect(record(test_connect(address), load), CONNECT_PROBE_TIMEOUT).await.map(|()| Reaction::Normal)
+        }
     };
 
     match (result, &endpoint.path) {
@@ -77,6 +82,14 @@ async fn is_blocked(failure: ConnectFailure, target: &TunnelTarget, tunnels: &Tu
     // tunnel.
     let limit = if failure == ConnectFailure::NoAnswer { CONNECT_PROBE_TIMEOUT / 4 } else { CONNECT_PROBE_TIMEOUT };
     matches!(connect(test_connect(target.node_address), limit).await, Err(Some(_)))
+}
+
+/// Records in `load` when `connecting` succeeds. A deploy waits for that, and not for the end of the probe, because some
+/// healthy applications never respond to a probe request.
+async fn record<T>(connecting: impl Future<Output = io::Result<T>>, load: &Load) -> io::Result<T> {
+    let connection = connecting.await?;
+    load.is_probed.store(true, Ordering::Relaxed);
+    Ok(connection)
 }
 
 async fn connect<T>(work: impl Future<Output = io::Result<T>>, limit: Duration) -> Result<T, Option<ConnectFailure>> {

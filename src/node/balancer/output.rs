@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::warn;
 
+use super::pools::Serving;
 use crate::Node;
 use crate::upgrade::FINISH_TIMEOUT;
 
@@ -63,6 +64,8 @@ struct GeneratorChannels {
     counters: Arc<GenerateCounters>,
     /// Cancelled if the generator's task exits although it was not stopped.
     failed: CancellationToken,
+    /// Gets the channels of each generator that starts, for the deploys that wait for nginx or HAProxy.
+    serving: watch::Sender<Serving>,
 }
 
 impl Output {
@@ -85,12 +88,14 @@ impl Output {
     }
 
     /// Starts the proxy or the configuration generator for `pools`. `sources` is the data behind the admin API: this
-    /// reads the ACME certificates from it, and adds the status and counters of the proxy or generator.
+    /// reads the ACME certificates from it, and adds the status and counters of the proxy or generator. `serving`
+    /// gets the channels from which deploys learn what is served.
     pub(super) fn start(
         self,
         node: &Node,
         pools: watch::Receiver<Arc<Pools>>,
         sources: &mut scrimp_admin::Sources,
+        serving: watch::Sender<Serving>,
     ) -> anyhow::Result<Running> {
         let managed = sources.managed.clone();
         let state = node.balancers.own();
@@ -102,6 +107,7 @@ impl Output {
                 let counters = Arc::<ProxyCounters>::default();
                 let proxy = Proxy::start(settings, pools, managed, state, tunnels, Arc::clone(&counters))?;
 
+                serving.send_replace(Serving::Proxy { counters: Arc::clone(&counters), listeners: proxy.listeners() });
                 sources.listeners = Some(proxy.listeners());
                 sources.proxy_counters = Some(counters);
                 Ok(Running::Proxy(proxy))
@@ -113,8 +119,8 @@ impl Output {
                 sources.generate = Some(report_rx);
                 sources.generate_counters = Some(Arc::clone(&counters));
 
-                let channels =
-                    GeneratorChannels { pools, managed, state, report, counters, failed: CancellationToken::new() };
+                let failed = CancellationToken::new();
+                let channels = GeneratorChannels { pools, managed, state, report, counters, failed, serving };
                 Ok(Running::Generate(Box::new(Generating::start(*generator, channels, None))))
             }
         }
@@ -242,7 +248,8 @@ impl Running {
 impl Generating {
     /// Starts the generator. It reuses `old_responder` if the address is the same, so that the ready path has no gap.
     fn start(generator: Generator, channels: GeneratorChannels, old_responder: Option<Responder>) -> Self {
-        let GeneratorChannels { pools, managed, state, report, failed, .. } = &channels;
+        let GeneratorChannels { pools, managed, state, report, failed, serving, .. } = &channels;
+        serving.send_replace(Serving::Generate { report: report.subscribe(), dry_runs: generator.dry_runs() });
 
         let responder = generator.ready_address().map(|address| {
             let reusable = old_responder.filter(|old| old.address() == address);

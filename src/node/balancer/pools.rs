@@ -4,11 +4,13 @@
 //!
 //! 1. Read the newest roster from the gossip, and the other [`inputs`].
 //! 2. Let the [`publisher`] compute the next [`Pools`], and send them to the proxy or the generator.
-//! 3. Send feedback to the backends: which of their applications are refused, and how many requests are open during a drain.
+//! 3. Send feedback to the backends: which of their applications are refused, how many requests are open during a
+//!    drain, and the [`verdicts`] that deploys wait for.
 //! 4. Wait until the roster or an input changes, or until a timer of the pools expires.
 
 mod inputs;
 mod publisher;
+mod verdicts;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,6 +33,7 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::time::{timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
+pub(super) use verdicts::{Serving, Verdicts};
 
 use crate::Node;
 
@@ -64,6 +67,7 @@ pub(super) struct Updater {
     /// Computes the feedback to each backend: which of its applications are refused, and how many requests are open
     /// during a drain.
     pub(super) feedback: Feedback,
+    pub(super) verdicts: Verdicts,
     /// Delivers this balancer's feedback, such as refusals, about the applications that it offers itself.
     pub(super) own_feedback: watch::Sender<OwnFeedback>,
     pub(super) closed: CancellationToken,
@@ -159,7 +163,8 @@ impl Updater {
         let elects_at = Some(self.publisher.elects_at()).filter(|at| *at > Instant::now());
         let has_tried_stores = self.publisher.known_routes.has_tried_stores();
 
-        let Update { pools, cost } = self.publisher.update(Arc::clone(&members), source, inputs).await?;
+        let Update { pools, cost } = self.publisher.update(Arc::clone(&members), source, inputs.clone()).await?;
+        let cost = cost + self.verdicts.begin(&members, &pools, &inputs).await;
         let computed_at = Instant::now();
         pace.charge(cost, computed_at);
 
@@ -167,12 +172,13 @@ impl Updater {
     }
 
     /// Shows problems with offers in the status, and tells each backend which of its applications are refused and how
-    /// many requests are open. If a draining backend still has open requests, returns the time at which to count them
-    /// again.
+    /// many requests are open. If a draining backend still has open requests, or a deploy waits for a verdict,
+    /// returns the time at which to send the feedback again.
     async fn send_feedback(&mut self, round: &Round) -> Option<Instant> {
         let Round { members, pools, .. } = round;
         scrimp_admin::problems::set_offers(problem::board(), members, pools);
         let (mut by_node, has_open_requests) = self.feedback.compute(members, pools, Instant::now());
+        let has_pending_verdicts = self.verdicts.add_to(&mut by_node, members, pools);
 
         let own = by_node.remove(&members.me).unwrap_or_default();
         let own_offer = members.this_node().and_then(|me| me.offer.clone());
@@ -190,7 +196,7 @@ impl Updater {
             self.gossip.send_feedback(Arc::clone(members), by_node).await;
         }
 
-        has_open_requests.then(|| Instant::now() + COUNT_INTERVAL)
+        (has_open_requests || has_pending_verdicts).then(|| Instant::now() + COUNT_INTERVAL)
     }
 
     /// Waits until the pools must be recomputed or the feedback to the backends must be sent again, and returns which.
@@ -302,6 +308,7 @@ mod tests {
             machine: Machine::default(),
             publisher,
             feedback: Feedback::new(None, no_old_process, watch::Sender::default().subscribe(), problem::board()),
+            verdicts: Verdicts::new(watch::Sender::default().subscribe()),
             own_feedback: watch::Sender::new(None),
             closed: closed.clone(),
         };

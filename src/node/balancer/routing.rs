@@ -24,7 +24,7 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::pools::{self, InputChannels, Publisher, Updater, Verdict, WitnessedAddresses};
+use super::pools::{self, InputChannels, Publisher, Serving, Updater, Verdict, Verdicts, WitnessedAddresses};
 use crate::Node;
 use crate::upgrade::sockets;
 
@@ -61,6 +61,7 @@ pub(super) struct Observers {
     pub(super) secure_hosts: watch::Sender<SecureHosts>,
     pub(super) witnessed: watch::Sender<WitnessedAddresses>,
     pub(super) takeover: TakeoverChannels,
+    pub(super) serving: watch::Sender<Serving>,
 }
 
 /// The channels on which a balancer's checks of its backends report their findings, such as connect failures and
@@ -107,6 +108,7 @@ impl Routing {
             taken_aliases: watch::Sender::default(),
             secure_hosts: watch::Sender::default(),
             witnessed: watch::Sender::default(),
+            serving: watch::Sender::default(),
             takeover: TakeoverChannels { verdict, open_in_old_processes: watch::Sender::new(open_at_start) },
         };
 
@@ -149,6 +151,7 @@ impl Routing {
             machine: pools::machine(node),
             publisher,
             feedback,
+            verdicts: Verdicts::new(observers.serving.subscribe()),
             own_feedback,
             closed: node.closed.clone(),
         };

@@ -19,6 +19,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::output::{Output, Running};
+use super::pools::Serving;
 use super::pools::{Verdict, WitnessedAddresses};
 use super::routing::{BackendFindings, Routing, TakenAliases, TakeoverChannels};
 use super::{
@@ -57,7 +58,7 @@ impl Balancer {
         // 4. Serve the pools, with the proxy or a generated nginx or HAProxy configuration. Both need the channel of
         //    the ACME certificates, so create that first.
         let https = acme::prepare(&startup.node.config);
-        let output = startup.start_output(output, https.as_ref())?;
+        let output = startup.start_output(output, https.as_ref(), observers.serving)?;
         startup.record_events();
 
         // 5. Handle `scrimp invite`, `remove` and `drain`. The last two must know which backends and clients the output
@@ -159,11 +160,16 @@ impl Startup {
     }
 
     /// Starts the proxy or the generator. The node exits if that part stops.
-    fn start_output(&mut self, output: Output, https: Option<&Https>) -> anyhow::Result<Running> {
+    fn start_output(
+        &mut self,
+        output: Output,
+        https: Option<&Https>,
+        serving: watch::Sender<Serving>,
+    ) -> anyhow::Result<Running> {
         if let Some(https) = https {
             self.sources.managed = https.managed();
         }
-        let output = output.start(&self.node, self.pools.clone(), &mut self.sources)?;
+        let output = output.start(&self.node, self.pools.clone(), &mut self.sources, serving)?;
         self.node.watch(output.name(), output.stopped());
 
         let is_generating = self.is_generating();

@@ -94,7 +94,7 @@ impl From<Absent> for Member {
             name: Some(name),
             role: Some(role),
             state: if has_left { MemberState::Left } else { MemberState::Down },
-            offer: (!workers.is_empty()).then(|| Arc::new(Offer { apps: Vec::new(), workers })),
+            offer: (!workers.is_empty()).then(|| Arc::new(Offer { workers, ..Offer::default() })),
             since,
             ..Self::new(id, address)
         }

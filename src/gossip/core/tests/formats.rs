@@ -11,11 +11,12 @@ use scrimp_model::deploy::{
 use scrimp_model::document::{Topic, digest_of};
 use scrimp_model::member::{NodeId, Role};
 use scrimp_model::pass::Pass;
+use scrimp_model::rollout::{Query, Question};
 use scrimp_model::shared_settings::{SharedSetting, SharedValue};
 use scrimp_model::testing::{Growth, backend, check_format, check_text, vector, vector_bytes, with_unknown_variants};
 use scrimp_model::worker::Worker;
 use scrimp_model::{Failure, wire};
-use scrimp_report::{IdleApps, OfferFeedback, OfferProblem};
+use scrimp_report::{IdleApps, OfferFeedback, OfferProblem, Verdict};
 
 use crate::codec::{self, Codec};
 use crate::core::feedback::Feedback;
@@ -66,7 +67,7 @@ fn record() -> Record {
         holder: Holder::of(&keyring()),
         deploys: Deploys { watched, last: Some(last), misses_floating: true },
         states: vec![Ready, Starting, Draining, Busy, Finishing, Pausing, Closing],
-        apps: Apps::Inline(Catalog { apps, workers }),
+        apps: Apps::Inline(Catalog { apps, workers, query: None }),
         ..Record::new(NodeId(7), parse("lb"), Role::Balancer)
     }
 }
@@ -100,6 +101,7 @@ fn feedback() -> OfferFeedback {
         idle: IdleApps::all_but([&parse("shop")]),
         traffic: TrafficReport::Counted(vec![traffic]),
         floating: vec![(parse("10.0.0.5"), parse("10.0.0.1"))],
+        verdict: Some(Verdict::CannotLoad(cause())),
     }
 }
 
@@ -114,7 +116,9 @@ fn format_of_records_and_feedback() {
         Record::decode,
     );
 
-    let catalog = encode_apps(&record().contained_apps().unwrap());
+    let mut catalog = record().contained_apps().unwrap();
+    catalog.query = Some(Query { number: 4, question: Question::DryRun(catalog.apps[..1].to_vec()) });
+    let catalog = encode_apps(&catalog);
     check_format("catalog", Growth::Bytes, catalog, |bytes| decode_apps(bytes, &digest_of(bytes)).ok());
 
     check_format("feedback", Growth::Bytes, wire::encode(&(3_u32, feedback())), wire::decode::<Feedback>);

@@ -1,0 +1,61 @@
+//! The questions that a backend asks the balancers during a deploy, so that it never gives up a version that one of
+//! them still needs.
+//!
+//! A [`Query`] is part of the backend's offer, and stays there until each running balancer has replied with a verdict.
+
+use serde::{Deserialize, Serialize};
+
+use crate::app::App;
+use crate::deploy::DEPLOY_APPS_MAX;
+use crate::name::{APP_NAME_BYTES_MAX, AppName};
+
+/// Maximum encoded length of a [`Query`], without the applications of a dry run. Those count toward the offer's limit.
+pub const QUERY_BYTES_MAX: usize = 16 + DEPLOY_APPS_MAX * (1 + APP_NAME_BYTES_MAX);
+
+/// One question of a backend to all balancers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Query {
+    /// Grows with each query, so that the verdict on an earlier one is never taken for the verdict on this one.
+    pub number: u32,
+    /// What the backend wants to know.
+    pub question: Question,
+}
+
+/// What a backend wants to know from each balancer.
+// Gossip encodes a variant by its index, so never reorder them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Question {
+    /// Would the balancer serve these applications, in place of the offered ones with the same names? Asking this
+    /// affects no request.
+    DryRun(Vec<App>),
+    /// Has the balancer loaded the current offer, and can it connect to the ready applications with these names? An
+    /// empty list means all applications.
+    Rollout(Vec<AppName>),
+}
+
+impl Question {
+    /// Creates a [`Question::Rollout`]. It covers all applications if `names` has more than [`DEPLOY_APPS_MAX`].
+    #[must_use]
+    pub fn rollout(names: &[AppName]) -> Self {
+        let fits = names.len() <= DEPLOY_APPS_MAX;
+        Self::Rollout(if fits { names.to_vec() } else { Vec::new() })
+    }
+
+    /// Whether the question is about the application `name`.
+    #[must_use]
+    pub fn covers(&self, name: &AppName) -> bool {
+        match self {
+            Self::DryRun(apps) => apps.iter().any(|app| app.name == *name),
+            Self::Rollout(names) => names.is_empty() || names.contains(name),
+        }
+    }
+
+    /// Returns the applications of a dry run, which are not offered yet. Other questions have none.
+    #[must_use]
+    pub fn proposed_apps(&self) -> &[App] {
+        match self {
+            Self::DryRun(apps) => apps,
+            Self::Rollout(_) => &[],
+        }
+    }
+}

@@ -1,0 +1,313 @@
+//! Replies to the [queries](scrimp_model::rollout) of deploys: would this balancer serve the new applications, and does
+//! it serve them now?
+//!
+//! ```text
+//!  dry run:  compute pools that are never published ──► ask the generator ──► verdict
+//!  rollout:  wait for a probe of each endpoint ──► wait until the proxy or nginx uses the pools ──► verdict
+//! ```
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use scrimp_generate::dry_run::{self, DryRun};
+use scrimp_model::Failure;
+use scrimp_model::app::{App, AppState, Offer, Protocol};
+use scrimp_model::backend::CONNECT_PROBE_TIMEOUT;
+use scrimp_model::member::{Member, NodeId, Roster};
+use scrimp_model::pool::{PoolInputs, Pools, Refused, Route};
+use scrimp_model::rollout::{Query, Question};
+use scrimp_offer::feedback::missing_login_servers;
+use scrimp_report::{GenerateReport, ListenReport, OfferFeedback, OfferProblem, ProxyCounters, Verdict};
+use scrimp_sys::time::cpu_time;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::{mpsc, oneshot, watch};
+
+/// The channels that show what the proxy, or nginx or HAProxy, has made of the pools.
+#[derive(Clone, Default)]
+pub(crate) enum Serving {
+    /// The balancer is starting, and has no proxy or generator yet.
+    #[default]
+    NotYet,
+    Proxy {
+        counters: Arc<ProxyCounters>,
+        listeners: watch::Receiver<Arc<Vec<ListenReport>>>,
+    },
+    Generate {
+        report: watch::Receiver<Arc<GenerateReport>>,
+        dry_runs: mpsc::Sender<DryRun>,
+    },
+}
+
+/// Tracks the current query of each backend.
+pub(crate) struct Verdicts {
+    serving: watch::Receiver<Serving>,
+    /// The number of each backend's query, and how far this balancer has got with it.
+    progress: HashMap<NodeId, (u32, Stage)>,
+}
+
+enum Stage {
+    /// A dry run waits for the generator.
+    Checking(oneshot::Receiver<Verdict>),
+    /// A dry run has this result.
+    Done(Verdict),
+    /// A rollout has waited since this time for the probes of its endpoints.
+    Connecting(Instant),
+    /// A rollout waits until the proxy or the generator has applied this revision of the pools, or a later one.
+    Loading(u64),
+}
+
+impl Verdicts {
+    pub(crate) fn new(serving: watch::Receiver<Serving>) -> Self {
+        Self { serving, progress: HashMap::new() }
+    }
+
+    /// Begins the queries that are new in `roster`, and forgets those that are gone. `pools` were computed from
+    /// `roster` and `inputs`. Returns the CPU time that the dry runs took.
+    pub(super) async fn begin(&mut self, roster: &Arc<Roster>, pools: &Arc<Pools>, inputs: &PoolInputs) -> Duration {
+        let mut known = std::mem::take(&mut self.progress);
+        let mut cost = Duration::ZERO;
+
+        for (member, query) in queries(roster) {
+            let stage = match (known.remove(&member.id), &query.question) {
+                (Some((number, stage)), _) if number == query.number => stage,
+                (_, Question::Rollout(_)) => Stage::Connecting(Instant::now()),
+                (_, Question::DryRun(apps)) => {
+                    let preview = Preview { node: member.id, apps: apps.clone(), inputs: inputs.clone() };
+                    let (stage, took) = self.dry_run(preview, Arc::clone(roster), Arc::clone(pools)).await;
+                    cost += took;
+                    stage
+                }
+            };
+            self.progress.insert(member.id, (query.number, stage));
+        }
+
+        cost
+    }
+
+    /// Computes the pools of a dry run, and passes their routes to the generator. Also returns the CPU time.
+    async fn dry_run(&self, preview: Preview, roster: Arc<Roster>, pools: Arc<Pools>) -> (Stage, Duration) {
+        // Compute on a blocking thread, so that a large offer does not delay the probes and the admin API.
+        let compute = move || {
+            let began = cpu_time();
+            let routes = preview.routes(&roster, &pools);
+            (routes, cpu_time().saturating_sub(began))
+        };
+        let Ok((routes, cost)) = tokio::task::spawn_blocking(compute).await else {
+            return (Stage::Done(Verdict::Pending), Duration::ZERO);
+        };
+
+        let stage = match (routes, self.serving.get()) {
+            (Err(problem), _) => Stage::Done(Verdict::Refuses(problem.failure().into())),
+            (Ok(_), Serving::NotYet | Serving::Proxy { .. }) => Stage::Done(Verdict::Passed),
+            (Ok(routes), Serving::Generate { dry_runs, .. }) => {
+                let (reply, verdict) = oneshot::channel();
+                let _ = dry_runs.try_send(DryRun { routes, reply });
+                Stage::Checking(verdict)
+            }
+        };
+        (stage, cost)
+    }
+
+    /// Adds the verdicts to the feedback for the backends, which must already have their problems. Returns whether a
+    /// verdict is pending, so that this must be called again soon.
+    pub(super) fn add_to(
+        &mut self,
+        by_node: &mut HashMap<NodeId, OfferFeedback>,
+        roster: &Roster,
+        pools: &Pools,
+    ) -> bool {
+        let serving = self.serving.get();
+        let mut is_pending = false;
+
+        for (member, query) in queries(roster) {
+            let Some((_, stage)) = self.progress.get_mut(&member.id) else { continue };
+            let feedback = by_node.entry(member.id).or_default();
+
+            let rollout = Rollout { member, question: &query.question, problems: &feedback.problems, pools };
+            let verdict = stage.advance(&rollout, &serving);
+            is_pending |= verdict == Verdict::Pending;
+            feedback.verdict = Some(verdict);
+        }
+
+        is_pending
+    }
+}
+
+/// Returns the running members whose offer has a query.
+fn queries(roster: &Roster) -> impl Iterator<Item = (&Member, &Query)> {
+    let running = roster.members.iter().filter(|member| member.state.is_active());
+    running.filter_map(|member| Some((member, member.offer.as_ref()?.query.as_ref()?)))
+}
+
+impl Stage {
+    /// Moves on as far as possible, and returns the verdict so far.
+    fn advance(&mut self, rollout: &Rollout<'_>, serving: &Serving) -> Verdict {
+        loop {
+            *self = match self {
+                Self::Done(verdict) => return verdict.clone(),
+                Self::Checking(reply) => match reply.try_recv() {
+                    Ok(verdict) => Self::Done(verdict),
+                    Err(TryRecvError::Empty) => return Verdict::Pending,
+                    // The generator was too busy, or a reload has replaced it. A dry run only fails a deploy early: the
+                    // query after the switch finds the same faults.
+                    Err(TryRecvError::Closed) => Self::Done(Verdict::Passed),
+                },
+                Self::Connecting(since) => match rollout.check_connections(serving, since.elapsed()) {
+                    Verdict::Passed => Self::Loading(rollout.pools.revision),
+                    verdict => return verdict,
+                },
+                Self::Loading(revision) => return rollout.check_loaded(serving, *revision),
+            };
+        }
+    }
+}
+
+/// The input of a dry run: `node` would offer `apps` in place of its applications with the same names.
+struct Preview {
+    node: NodeId,
+    apps: Vec<App>,
+    inputs: PoolInputs,
+}
+
+impl Preview {
+    /// Computes the pools that would follow `pools`, and returns the routes of the proposed applications.
+    ///
+    /// # Errors
+    /// With the first problem that the proposed applications would cause, and that does not exist already.
+    fn routes(self, roster: &Roster, pools: &Pools) -> Result<Vec<Route>, OfferProblem> {
+        let is_proposed = |name: &_| self.apps.iter().any(|app| app.name == *name);
+        let mut next_roster = roster.clone();
+        let Some(at) = roster.members.iter().position(|member| member.id == self.node) else { return Ok(Vec::new()) };
+
+        let mut offer = roster.members[at].offer.as_deref().cloned().unwrap_or_default();
+        offer.apps.retain(|(app, _)| !is_proposed(&app.name));
+        offer.apps.extend(self.apps.iter().map(|app| (app.clone(), AppState::Ready)));
+        offer.apps.sort();
+        next_roster.members[at].offer = Some(Arc::new(Offer { query: None, ..offer }));
+        let next = pools.next(&next_roster, &self.inputs, Instant::now());
+
+        let is_new = |refused: &&Refused| {
+            refused.node == self.node && is_proposed(&refused.app) && !pools.refused.contains(refused)
+        };
+        if let Some(Refused { app, reason, remedy, .. }) = next.refused.iter().find(is_new) {
+            return Err(OfferProblem::Refused(app.clone(), Failure::new(reason, *remedy).into()));
+        }
+
+        let missing_now = missing_login_servers(&roster.members[at], pools);
+        let missing_then = missing_login_servers(&next_roster.members[at], &next);
+        if let Some(problem) = missing_then.difference(&missing_now).next() {
+            return Err(problem.clone());
+        }
+
+        let name = roster.members[at].name.as_ref();
+        let is_own =
+            |route: &Route| is_proposed(&route.pool.app) && name.is_some_and(|name| route.nodes.contains(name));
+        Ok(next.routes.into_iter().filter(is_own).collect())
+    }
+}
+
+/// What this balancer knows about the applications that a backend has asked about.
+struct Rollout<'a> {
+    member: &'a Member,
+    question: &'a Question,
+    /// The problems that this balancer reports to the backend.
+    problems: &'a [OfferProblem],
+    pools: &'a Pools,
+}
+
+impl Rollout<'_> {
+    /// Returns the applications of the question that this balancer is expected to send requests to.
+    fn apps(&self, serving: &Serving) -> Vec<&App> {
+        // scrimp relays internal applications itself, even in generate mode.
+        let is_supported = |app: &App| match serving {
+            Serving::Generate { report, .. } if !app.is_internal() => {
+                report.get().transports.contains(&app.protocol.transport())
+            }
+            _ => true,
+        };
+
+        let offered = self.member.offer.iter().flat_map(|offer| &offer.apps);
+        let ready = offered.filter(|(_, state)| matches!(state, AppState::Ready | AppState::Busy)).map(|(app, _)| app);
+        ready.filter(|app| self.question.covers(&app.name) && is_supported(app)).collect()
+    }
+
+    /// Checks that a probe has reached each application. `waited` is the time since the backend has asked.
+    fn check_connections(&self, serving: &Serving, waited: Duration) -> Verdict {
+        let check = |app: &App| {
+            // Give a new tunnel or a restarted application the usual time, before a failure counts.
+            if let Some(problem) = self.problems.iter().find(|problem| problem.is_unreachable(app)) {
+                let has_lasted = waited >= CONNECT_PROBE_TIMEOUT;
+                return if has_lasted { Verdict::CannotConnect(problem.failure().into()) } else { Verdict::Pending };
+            }
+
+            // A refused application has no endpoint to probe, and UDP cannot be probed.
+            let key = (app.name.clone(), self.pools.address_of(self.member, app));
+            let is_done = match self.pools.endpoints.get(&key) {
+                Some(endpoint) => app.protocol == Protocol::Udp || endpoint.load.is_probed.load(Ordering::Relaxed),
+                None => self.refusal(app).is_some(),
+            };
+            if is_done { Verdict::Passed } else { Verdict::Pending }
+        };
+
+        self.apps(serving).into_iter().map(check).max().unwrap_or(Verdict::Passed)
+    }
+
+    /// Checks that the proxy or the generated file serves each application, with at least `revision` of the pools.
+    fn check_loaded(&self, serving: &Serving, revision: u64) -> Verdict {
+        let check = |app: &App| {
+            let loaded = match serving {
+                _ if app.is_internal() => Verdict::Passed,
+                Serving::NotYet => Verdict::Pending,
+                Serving::Proxy { counters, .. } if counters.revision.get() < revision => Verdict::Pending,
+                Serving::Proxy { listeners, .. } => check_port(app, &listeners.get()),
+                Serving::Generate { report, .. } => self.check_file(app, &report.get(), revision),
+            };
+
+            match self.refusal(app) {
+                Some(problem) if loaded == Verdict::Passed => Verdict::Refuses(problem.failure().into()),
+                _ => loaded,
+            }
+        };
+
+        // Wait for all applications, so that a harmless refusal of one does not hide that another cannot be loaded.
+        let verdicts: Vec<Verdict> = self.apps(serving).into_iter().map(check).collect();
+        if verdicts.contains(&Verdict::Pending) {
+            return Verdict::Pending;
+        }
+        verdicts.into_iter().max().unwrap_or(Verdict::Passed)
+    }
+
+    /// Checks that nginx or HAProxy has loaded a file that serves `app`, from at least `revision` of the pools.
+    fn check_file(&self, app: &App, report: &GenerateReport, revision: u64) -> Verdict {
+        if report.revision < revision {
+            return Verdict::Pending;
+        }
+
+        // A stopped nginx or HAProxy needs no old program: it loads the new file when it starts.
+        if let Some(error) = &report.error
+            && !report.is_down
+        {
+            return dry_run::cannot_load(error);
+        }
+
+        let is_own = |nodes: &BTreeSet<_>| self.member.name.as_ref().is_some_and(|own| nodes.contains(own));
+        let unserved = report.unserved.iter().find(|route| route.app == app.name && is_own(&route.nodes));
+        unserved.map_or(Verdict::Passed, dry_run::refuses)
+    }
+
+    fn refusal(&self, app: &App) -> Option<&OfferProblem> {
+        self.problems.iter().find(|problem| matches!(problem, OfferProblem::Refused(name, _) if *name == app.name))
+    }
+}
+
+/// Checks that the proxy has opened the listen port of `app`.
+fn check_port(app: &App, listeners: &[ListenReport]) -> Verdict {
+    let is_own = |port: &&ListenReport| port.port == app.listen && port.transport == app.protocol.transport();
+    match listeners.iter().filter(is_own).find_map(|port| port.error.clone()) {
+        Some(error) => Verdict::Refuses(OfferProblem::Refused(app.name.clone(), error.into()).failure().into()),
+        None => Verdict::Passed,
+    }
+}

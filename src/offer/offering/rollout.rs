@@ -1,0 +1,177 @@
+//! Asks the balancers during a deploy whether they would serve a new version, and whether they serve it now. See
+//! [`scrimp_model::rollout`].
+//!
+//! 1. [`Offering::dry_run`] finds refused settings before any request is affected.
+//! 2. [`Offering::baseline`] records which balancers do not serve the old version either.
+//! 3. The deploy switches to the new version. Meanwhile the old one stays [in reserve](Offering::keep_in_reserve).
+//! 4. [`Offering::confirm`] waits until each running balancer has loaded the new version, and can connect to it.
+
+use std::collections::BTreeMap;
+use std::mem::discriminant;
+use std::sync::Arc;
+use std::time::Duration;
+
+use scrimp_config::AppConfig;
+use scrimp_model::app::{App, AppState};
+use scrimp_model::name::{AppName, NodeName};
+use scrimp_model::rollout::{Query, Question};
+use scrimp_report::{JoinReport, LocalAppReport, Verdict};
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::timeout;
+
+use super::{Apps, Offering};
+use crate::DRAIN_TIMEOUT;
+
+/// Timeout of the queries before a switch. A balancer that does not reply to them is judged after the switch.
+const EARLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The verdict of each running balancer. `None` for one that has not replied to the query.
+type Verdicts = BTreeMap<NodeName, Option<Verdict>>;
+
+/// The balancers' verdicts on the old version, before a deploy has changed anything.
+#[derive(Debug, Clone, Default)]
+pub struct Baseline(Verdicts);
+
+impl Baseline {
+    /// Returns the message of the first verdict that must stop the deploy.
+    fn find_failure(&self, verdicts: &Verdicts) -> Option<String> {
+        let describe = |(balancer, verdict): (&NodeName, &Option<Verdict>)| {
+            let verdict = verdict.as_ref().filter(|verdict| !self.excuses(balancer, verdict))?;
+            Some(verdict.failure(balancer)?.to_string())
+        };
+        verdicts.iter().find_map(describe)
+    }
+
+    /// Whether the balancer has refused the old version too, or could not connect to it either. It then loses nothing
+    /// when that version stops. That does not hold for one that cannot load a new file: it still uses the old version.
+    fn excuses(&self, balancer: &NodeName, verdict: &Verdict) -> bool {
+        let is_as_before = |before: &Verdict| discriminant(before) == discriminant(verdict);
+        !matches!(verdict, Verdict::CannotLoad(_))
+            && self.0.get(balancer).and_then(Option::as_ref).is_some_and(is_as_before)
+    }
+}
+
+/// Returns a balancer that has not decided yet.
+fn find_undecided(verdicts: &Verdicts) -> Option<&NodeName> {
+    verdicts.iter().find(|(_, verdict)| matches!(verdict, None | Some(Verdict::Pending))).map(|(balancer, _)| balancer)
+}
+
+/// Keeps a query in the offer. Dropping it withdraws the query, even if the deploy is cancelled.
+struct Asking {
+    offering: Offering,
+    /// Held because an offer has room for only one query.
+    _turn: OwnedMutexGuard<()>,
+}
+
+impl Drop for Asking {
+    fn drop(&mut self) {
+        self.offering.apps.send_modify(|own| own.query = None);
+
+        let offering = self.offering.clone();
+        tokio::spawn(async move { offering.publish().await });
+    }
+}
+
+impl Offering {
+    /// Asks the balancers whether they would serve `apps`, in place of the offered applications with the same names.
+    /// Skips that if the offer has no room for both versions. A refusal is then found by [`Offering::confirm`].
+    ///
+    /// # Errors
+    /// If a balancer would refuse one of them, or could not load it. The message has its name and its error.
+    pub async fn dry_run(&self, apps: Vec<App>) -> Result<(), String> {
+        let is_empty = apps.is_empty();
+        let question = Question::DryRun(apps);
+        let with_query = Apps { query: Some(Query { number: 0, question: question.clone() }), ..self.apps.get() };
+        if is_empty || with_query.check_size().is_err() {
+            return Ok(());
+        }
+
+        let baseline = Baseline::default();
+        let verdicts = self.ask(question, &baseline, EARLY_TIMEOUT).await;
+        baseline.find_failure(&verdicts).map_or(Ok(()), Err)
+    }
+
+    /// Asks the balancers how they serve the applications in `names` now. Without names, as before a first deploy, it
+    /// asks about the other applications of this node.
+    pub async fn baseline(&self, names: &[AppName]) -> Baseline {
+        if self.published.reports.get().is_empty() {
+            return Baseline::default();
+        }
+
+        let is_complete = |verdicts: &Verdicts| find_undecided(verdicts).is_none();
+        Baseline(self.ask_until(Question::rollout(names), is_complete, EARLY_TIMEOUT).await)
+    }
+
+    /// Waits until each running balancer has loaded the applications in `names`, and has connected to them. That may
+    /// take `limit`, but at least 30 s, in which the gossip finds out whether a silent balancer is down.
+    ///
+    /// # Errors
+    /// If a balancer fails in a way that `baseline` does not excuse, or does not reply in time. The message has its
+    /// name and its error.
+    pub async fn confirm(&self, names: &[AppName], baseline: &Baseline, limit: Duration) -> Result<(), String> {
+        if names.is_empty() {
+            return Ok(());
+        }
+
+        // Balancers probe only the applications that are offered as ready. So wait for a health check that has not
+        // finished yet. A failed one has a reason.
+        let is_unchecked = |report: &LocalAppReport| {
+            report.state == AppState::Starting && report.reason.is_none() && names.contains(&report.app.name)
+        };
+        let _ = timeout(limit, self.offered().wait_for(|reports| !reports.iter().any(is_unchecked))).await;
+
+        let limit = limit.max(DRAIN_TIMEOUT);
+        let verdicts = self.ask(Question::rollout(names), baseline, limit).await;
+        if let Some(failure) = baseline.find_failure(&verdicts) {
+            return Err(failure);
+        }
+
+        match find_undecided(&verdicts) {
+            Some(balancer) => Err(format!(
+                "balancer {balancer} runs, but has not confirmed within {limit:?} that it serves the new version: see \
+                 `scrimp status` on that machine, or raise --deadline"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Keeps `apps` in reserve once a new program has replaced them, until this is called with other applications. A
+    /// balancer then still uses them for the routes at which it has no other working backend. So no request fails if
+    /// it refuses the new program, or cannot connect to it.
+    pub async fn keep_in_reserve(&self, apps: &[AppConfig]) {
+        self.apps.send_modify(|own| own.reserve = apps.to_vec());
+        self.publish().await;
+    }
+
+    /// Asks `question` until all balancers have decided, one has failed, or `limit` has passed.
+    async fn ask(&self, question: Question, baseline: &Baseline, limit: Duration) -> Verdicts {
+        let is_decided =
+            |verdicts: &Verdicts| find_undecided(verdicts).is_none() || baseline.find_failure(verdicts).is_some();
+        self.ask_until(question, is_decided, limit).await
+    }
+
+    /// Puts `question` into the offer until `is_enough` accepts the verdicts, or `limit` has passed. Returns the last
+    /// verdicts.
+    async fn ask_until(&self, question: Question, is_enough: impl Fn(&Verdicts) -> bool, limit: Duration) -> Verdicts {
+        let _asking = Asking { offering: self.clone(), _turn: Arc::clone(&self.query_lock).lock_owned().await };
+
+        let number = self.apps.get().queries.wrapping_add(1);
+        self.apps.send_modify(|own| {
+            own.queries = number;
+            own.query = Some(Query { number, question });
+        });
+        self.publish().await;
+
+        // A report from before the query has the verdicts on an earlier one.
+        let is_current = |report: &JoinReport| report.query == Some(number);
+        let verdicts = |report: &JoinReport| -> Verdicts {
+            let current = |verdict: &Option<Verdict>| if is_current(report) { verdict.clone() } else { None };
+            report.feedback.iter().map(|(name, feedback)| (name.clone(), current(&feedback.verdict))).collect()
+        };
+
+        let mut reports = self.gossip.join.clone();
+        let _ = timeout(limit, reports.wait_for(|report| is_current(report) && is_enough(&verdicts(report)))).await;
+        verdicts(&reports.get())
+    }
+}
