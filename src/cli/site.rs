@@ -320,6 +320,8 @@ impl Change<'_> {
             return Ok(false);
         }
 
+        self.step(backend, DeployStep::DryRun).await.context("the step `check` has failed")?;
+
         let first = new.programs.iter().find(|program| program.site.as_ref() == Some(&self.site.name));
         if let Some(program) = first
             && !self.migration.is_empty()

@@ -473,6 +473,12 @@ pub async fn probe(target: &Target, advertised: Option<IpAddr>, limit: Duration)
     find_and_check(target, advertised, None, false, limit).await.1
 }
 
+/// Returns where an application listens, or `None` if it does not. `advertised` is the address to which balancers
+/// connect, and `limit` the timeout of each connect.
+pub async fn locate(target: &Target, advertised: Option<IpAddr>, limit: Duration) -> Option<Location> {
+    location::find(target, advertised, &mut None, limit).await.ok()
+}
+
 /// Like [`probe`], but also returns where the application listens if it was found, even if it is unhealthy. `listener`
 /// is the result of the last search, and `is_up` says whether the application currently counts as up.
 async fn find_and_check(

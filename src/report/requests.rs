@@ -121,6 +121,8 @@ pub enum DeployStep {
     /// Checks the new version of the site, and opens the local ports through which it reaches internal applications
     /// (`[[use]]`).
     Prepare,
+    /// Asks the balancers whether they would serve the new version, and records which pages of the old one work.
+    DryRun,
     /// Runs the candidate (the new version of the site).
     Apply,
     /// Runs the version of the site that is saved on disk. That completes the deploy if the new version was saved, and
@@ -130,13 +132,14 @@ pub enum DeployStep {
 
 impl DeployStep {
     /// All steps, in their order.
-    pub const ALL: [Self; 3] = [Self::Prepare, Self::Apply, Self::Finish];
+    pub const ALL: [Self; 4] = [Self::Prepare, Self::DryRun, Self::Apply, Self::Finish];
 
     /// Returns this step's name, as used in the query parameter `step` of `POST /v1/deploy`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Prepare => "prepare",
+            Self::DryRun => "dry-run",
             Self::Apply => "apply",
             Self::Finish => "finish",
         }

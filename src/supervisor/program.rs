@@ -5,7 +5,6 @@
 
 mod gap;
 mod restart;
-mod smoke;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -20,6 +19,7 @@ use scrimp_model::name::{Port, ProgramName, Release};
 use scrimp_model::worker::Worker;
 use scrimp_offer::DRAIN_TIMEOUT;
 use scrimp_offer::offering::{Offering, Run};
+use scrimp_offer::smoke::SmokeRun;
 use scrimp_report::events::EventLog;
 use scrimp_report::requests::BackendReply;
 use scrimp_report::{ProgramReport, ProgramState};
@@ -110,6 +110,8 @@ pub struct Target {
     /// Whether this target restores the program as it was before a failed deploy. The program then starts as it would
     /// after a reboot: without a smoke test, and without a trial period in which a failure causes a rollback.
     pub is_rollback: bool,
+    /// The smoke test of the deploy, which the new program must pass. `None` in a rollback.
+    pub smoke: Option<Arc<SmokeRun>>,
 }
 
 /// A request to a supervisor to replace its program.

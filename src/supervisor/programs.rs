@@ -397,7 +397,7 @@ impl Programs {
     ///
     /// # Errors
     /// If the target could not start.
-    pub fn is_up_to_date(&self, Target { config, apps, is_rollback }: &Target) -> Result<bool, String> {
+    pub fn is_up_to_date(&self, Target { config, apps, is_rollback, .. }: &Target) -> Result<bool, String> {
         let name = &config.name;
         let Some(handle) = self.handles.iter().find(|handle| handle.name() == *name) else { return Ok(false) };
         let Some(launcher) = &self.launcher else { return Ok(false) };

@@ -1,8 +1,8 @@
 //! The backend's part of `scrimp deploy`, `add` and `delete`.
 //!
 //! ```text
-//!  command:  writes the candidate ──► migrates ──────────► saves the site, after a success ──►
-//!  backend:                    Prepare            Apply                                  Finish
+//!  command:  writes the candidate ─────────────────► migrates ─────────► saves the site, after a success ──►
+//!  backend:                         Prepare, DryRun            Apply                                     Finish
 //! ```
 //!
 //! The candidate is the new site file, before it is saved. `Apply` makes the machine run the candidate, and `Finish`
@@ -10,12 +10,15 @@
 //! backend takes that step by itself if the command dies. Only a deploy reads a candidate, so a restart or a reload
 //! cannot apply an unfinished one.
 
+mod proof;
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use proof::{Reference, of_site};
 use scrimp_config::{AppConfig, Config, ProgramConfig, SiteFile, check_deploy};
 use scrimp_model::app::AppState;
 use scrimp_model::name::{AppName, SiteName};
@@ -23,7 +26,6 @@ use scrimp_report::requests::{DeployRequest, DeployStep, UNCHANGED};
 use scrimp_report::{JoinReport, OfferProblem};
 use scrimp_supervisor::program::Target;
 use scrimp_sys::watch::Watched as _;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
@@ -48,6 +50,8 @@ pub(super) struct Deployment {
     file: Arc<File>,
     /// The timeout of each drain and each wait for a health check.
     limit: Duration,
+    /// The state of the site before the deploy. `None` until the step `DryRun`.
+    reference: Option<Reference>,
 }
 
 impl Deployment {
@@ -55,7 +59,7 @@ impl Deployment {
         let site = SiteFile::read(name, SiteFile::candidate_path(name))?;
         let file = scrimp_sys::paths::open(&site.path).map_err(|error| error.to_string())?;
 
-        let deployment = Self { site, file: Arc::new(file), limit };
+        let deployment = Self { site, file: Arc::new(file), limit, reference: None };
         if deployment.is_abandoned() {
             return Err(INTERRUPTED.into());
         }
@@ -94,8 +98,11 @@ impl Backend {
         let outcome = match (step, self.deployment.clone()) {
             (_, Some(other)) if other.site.name != site => Err(IN_PROGRESS.to_owned()),
             (DeployStep::Prepare, _) => self.prepare(&site, limit).await.inspect_err(|_| self.deployment = None),
+            (DeployStep::DryRun, Some(deployment)) => self.dry_run(deployment).await,
             (DeployStep::Apply, Some(deployment)) => self.apply_candidate(&deployment, watch).await,
-            (DeployStep::Apply, None) => Err("the backend has started again in the meantime".to_owned()),
+            (DeployStep::DryRun | DeployStep::Apply, None) => {
+                Err("the backend has started again in the meantime".to_owned())
+            }
             (DeployStep::Finish, _) => self.finish(&site, limit).await,
         };
         let _ = reply.send(outcome);
@@ -150,7 +157,9 @@ impl Backend {
     /// Applies the new site file of a deploy: restarts the programs whose settings have changed, and then applies the
     /// other settings. Returns one line of output for each restarted program, and one for the other settings.
     async fn apply_candidate(&mut self, deployment: &Deployment, watch: Option<Duration>) -> Result<String, String> {
-        let Deployment { site, limit, .. } = deployment;
+        let Deployment { site, limit, reference, .. } = deployment;
+        let reference =
+            reference.as_ref().ok_or("the dry run is missing: use the command of this backend's version")?;
         let mut new = self.read_site(Some(site))?;
         self.keep_uses(&mut new);
 
@@ -159,22 +168,24 @@ impl Backend {
         let offering = self.offering.clone();
         let old_apps = offering.apps();
         let old_states = offering.offered().get();
-        let old_refusals = refusals(&self.node.gossip.join.get(), &[]);
+        let old_refusals = refusals(&self.node.gossip.join.get());
+
+        // Test first what needs no new program: the static files, and the rules of the new site file.
+        let without_program: Vec<AppConfig> =
+            of_site(&new.apps, &site.name).filter(|app| app.program.is_none()).cloned().collect();
+        let mut lines = self.test_pages(reference, &without_program, *limit).await?;
 
         self.file_servers.announce(&old_apps, &new.apps);
         offering.note_users(&[self.programs.configs(), new.programs.clone()].concat());
 
-        // Restart the programs one by one. Give up as soon as a balancer refuses an application of the new program.
-        let mut lines = Vec::new();
+        // Restart the programs one by one. Then test the pages that lead to a program that needed no restart.
         for target in targets(&site.name, &new, false) {
-            let names =
-                target.apps.iter().map(|app| app.app.name.clone()).filter(|name| !old_refusals.contains_key(name));
-            let refused = wait_for_refusal(self.node.gossip.join.clone(), names.collect(), &new.apps);
-            tokio::select! {
-                line = self.restart(target, *limit, watch) => lines.extend(line?),
-                refusal = refused => return Err(refusal),
-            }
+            let target = Target { smoke: Some(Arc::clone(&reference.smoke)), ..target };
+            lines.extend(self.restart(target, *limit, watch).await?);
         }
+        lines.extend(self.test_pages(reference, &self.apps_of_programs(&site.name, &new), *limit).await?);
+
+        self.offer_settings_of_files(reference, &site.name, &new, *limit).await?;
 
         // Drain the removed applications whose program scrimp does not run. The others are drained when their program
         // stops.
@@ -194,10 +205,11 @@ impl Backend {
                 .any(|app| app.app.name == *name && (app.program.is_some() || app.files.is_some() || was_ready(name)))
         };
         self.supervise(offering.wait_until_healthy(must_be_healthy, Instant::now() + *limit)).await??;
+        self.confirm_changes(reference, &old_apps, *limit).await?;
 
         let is_newly_refused =
             |name: &AppName| !old_refusals.contains_key(name) && changed.iter().any(|app| app.app.name == *name);
-        let new_refusals = refusals(&self.node.gossip.join.get(), &[]);
+        let new_refusals = refusals(&self.node.gossip.join.get());
         if let Some((_, refusal)) = new_refusals.into_iter().find(|(name, _)| is_newly_refused(name)) {
             return Err(refusal);
         }
@@ -268,7 +280,7 @@ impl Backend {
             |name: &AppName| missing.iter().flat_map(|target| &target.apps).any(|app| app.app.name == *name);
         self.supervise(offering.wait_until_healthy(is_started, Instant::now() + limit)).await??;
 
-        lines.extend(refusals(&self.node.gossip.join.get(), &[]).into_values());
+        lines.extend(refusals(&self.node.gossip.join.get()).into_values());
         Ok(lines.join("\n"))
     }
 
@@ -354,36 +366,15 @@ impl Backend {
     }
 }
 
-/// Returns the applications that a balancer refuses, each with the reason. Ignores a refusal for a missing login server
-/// if that server is among `coming`, the applications that this deploy adds.
-fn refusals(report: &JoinReport, coming: &[AppConfig]) -> BTreeMap<AppName, String> {
-    let is_coming_login_server = |domain: &str| {
-        let servers = coming.iter().filter(|app| app.app.settings.auth_path.is_some());
-        servers.flat_map(|app| &app.app.domains).any(|own| own.to_string() == domain)
-    };
-
+/// Returns the applications that a balancer refuses, each with the reason.
+fn refusals(report: &JoinReport) -> BTreeMap<AppName, String> {
     let refusals = report.offer_problems().filter_map(|(balancer, problem)| match problem {
-        OfferProblem::NoLoginServer(_, domain) if is_coming_login_server(domain.as_str()) => None,
         OfferProblem::Refused(app, _) | OfferProblem::NoLoginServer(app, _) => {
             Some((app.clone(), format!("balancer {balancer} {problem}")))
         }
         _ => None,
     });
     refusals.collect()
-}
-
-/// Waits until a balancer refuses one of these applications, and returns the reason.
-async fn wait_for_refusal(
-    mut join: watch::Receiver<Arc<JoinReport>>,
-    names: Vec<AppName>,
-    coming: &[AppConfig],
-) -> String {
-    while join.changed().await.is_ok() {
-        if let Some((_, reason)) = refusals(&join.get(), coming).into_iter().find(|(name, _)| names.contains(name)) {
-            return reason;
-        }
-    }
-    STOPPING.to_owned()
 }
 
 /// Returns the programs of a site in the order in which to restart them. Workers (programs without an application) come
@@ -394,6 +385,7 @@ fn targets(site: &SiteName, config: &Config, is_rollback: bool) -> Vec<Target> {
         config: program.clone(),
         apps: config.apps.iter().filter(|app| app.program.as_ref() == Some(&program.name)).cloned().collect(),
         is_rollback,
+        smoke: None,
     };
 
     let mut targets: Vec<Target> =

@@ -5,17 +5,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use scrimp_config::{AppConfig, ProgramConfig};
-use scrimp_health::smoke::{self, Destination};
 use scrimp_model::app::AppState;
 use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, Deploys, Takeover};
 use scrimp_model::name::{Port, ProgramName};
-use scrimp_model::smoke::{Page, PageResult, SmokeTest};
+use scrimp_model::tunnel::Location;
 use scrimp_model::worker::Worker;
 use scrimp_report::events::EventLog;
 use scrimp_report::{JoinReport, LocalAppReport, changes};
 use scrimp_sys::watch::Watched as _;
 
-use super::{AppKey, Apps, Offering, Run, contains_app};
+use super::{AppKey, Apps, Offering, PROBE_TIMEOUT, Run, contains_app, target};
 
 impl Offering {
     /// Asks the balancers to compare the old and the new program of each application in `watched`, so that a bad deploy
@@ -59,14 +58,17 @@ impl Offering {
         self.gossip.join.get()
     }
 
-    /// Requests one page of a smoke test from an application on this machine.
-    pub async fn smoke_test(&self, app: &AppConfig, test: &SmokeTest, page: &Page) -> PageResult {
+    /// Returns where the last health check has found `app`, or `None` if it does not listen or is not checked.
+    pub(crate) fn checked_location(&self, app: &AppConfig) -> Option<Location> {
         let reports = self.health.reports.get();
         let report = reports.iter().find(|report| contains_app(std::slice::from_ref(app), &report.app));
-        match report.and_then(|report| report.location.as_ref()) {
-            Some(location) => smoke::request_page(test, page, Destination::Local(location), page.timeout).await,
-            None => PageResult::NotSent(format!("the program does not listen at port {}", app.app.port)),
-        }
+        report?.location.clone()
+    }
+
+    /// Finds out where `app` listens now. Returns `None` if it does not.
+    pub(crate) async fn locate(&self, app: &AppConfig) -> Option<Location> {
+        let advertised = self.gossip.roster.get().this_node().map(|me| me.address.ip());
+        scrimp_health::locate(&target(app), advertised, PROBE_TIMEOUT).await
     }
 
     /// Records whether the programs run as different users. If so, balancers must reach their applications through the

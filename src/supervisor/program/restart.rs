@@ -3,7 +3,8 @@
 //! If the old and the new program can use different ports, they overlap:
 //!
 //! 1. The new program starts alongside the old one, and must pass its health checks and smoke tests.
-//! 2. The balancers switch to its ports, and its *trial* begins. With `--watch`, the trial also judges the responses.
+//! 2. The balancers switch to its ports, and its *trial* begins. The trial lasts at least until each running balancer
+//!    confirms that it serves the new program. With `--watch`, it also judges the responses.
 //! 3. If it fails during the trial, the old program takes over again. Otherwise the old one is stopped after its last
 //!    request.
 //!
@@ -20,7 +21,8 @@ use scrimp_model::app::{AppState, Transport};
 use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, DeployOutcome, OnlyCheck, TRIAL, Takeover};
 use scrimp_model::name::{AppName, NodeName, Release};
 use scrimp_offer::feedback::COUNT_INTERVAL;
-use scrimp_offer::offering::{Offering, SLOW_START_HINT};
+use scrimp_offer::offering::{Baseline, Offering, SLOW_START_HINT};
+use scrimp_offer::smoke::{Replacement, SmokeRun};
 use scrimp_report::requests::{BackendError, BackendReply};
 use scrimp_report::{LocalAppReport, ProgramReport};
 use scrimp_sys::watch::Watched as _;
@@ -29,9 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::gap::{Cause, Gap};
-use super::{
-    ProgramSupervisor, RestartRequest, Target, choose_ports, describe_status, exit_status, port_variables, smoke,
-};
+use super::{ProgramSupervisor, RestartRequest, Target, choose_ports, describe_status, exit_status, port_variables};
 use crate::process::{self, CommandError, Program};
 
 /// Time from SIGTERM to SIGKILL for a new program that has failed its checks, and so has served no client.
@@ -81,6 +81,8 @@ struct Restart {
     is_started: bool,
     /// The release of the new program.
     release: Option<Release>,
+    /// The smoke test that the new program must pass. `None` in a rollback.
+    smoke: Option<Arc<SmokeRun>>,
     /// Messages about smoke tests that the new program fails, but that do not stop the deploy.
     remarks: Vec<String>,
     /// The only check (health check or smoke test) that the new program has passed, if it got no requests during
@@ -106,6 +108,36 @@ impl Restart {
     /// Returns the length of the trial period, in which a failure of the new program causes a rollback.
     fn trial(&self) -> Duration {
         if self.is_rollback() { Duration::ZERO } else { self.watch.unwrap_or(TRIAL) }
+    }
+
+    /// Returns a future that runs the smoke test for the new program, which serves `apps`. It returns the messages about
+    /// pages that fail, but do not stop the restart.
+    fn smoke_test(
+        &self,
+        offering: &Offering,
+        apps: &[AppConfig],
+    ) -> impl Future<Output = Result<Vec<String>, String>> + use<> {
+        let replacement = match self.strategy {
+            Strategy::Overlap if self.is_deploy() => Replacement::Alongside,
+            Strategy::Overlap => Replacement::RestartAlongside,
+            _ => Replacement::InPlace,
+        };
+
+        // `scrimp restart` replaces nothing else, so a page may lead to the running version of any other application.
+        let mut started = apps.to_vec();
+        if !self.is_deploy() {
+            let is_other = |other: &AppConfig| apps.iter().all(|app| app.app.name != other.app.name);
+            started.extend(offering.apps().into_iter().filter(|app| app.site == self.config.site && is_other(app)));
+        }
+
+        let smoke = self.smoke.clone();
+        let limit = self.deadline;
+        async move {
+            match smoke {
+                Some(smoke) => smoke.check(&started, replacement, limit).await,
+                None => Ok(Vec::new()),
+            }
+        }
     }
 
     fn exit_text(&self, status: u8) -> String {
@@ -219,6 +251,7 @@ impl ProgramSupervisor {
             watch,
             reply,
             config,
+            smoke: target.as_ref().and_then(|target| target.smoke.clone()),
             target,
             is_started: false,
             release: None,
@@ -283,6 +316,16 @@ impl ProgramSupervisor {
         // The gap of the last deploy matters only to its rollback.
         if !restart.is_rollback() {
             self.gap = None;
+        }
+
+        // A deploy has requested the old pages already, before its migration.
+        if !restart.is_deploy() {
+            let offering = &self.shared.offering;
+            let is_replaced = |app: &AppConfig| {
+                app.program == Some(self.name()) && (app.has_auto_port || restart.strategy != Strategy::Overlap)
+            };
+            let smoke = SmokeRun::begin(offering, restart.config.site.as_ref(), &offering.apps(), is_replaced).await;
+            restart.smoke = Some(Arc::new(smoke));
         }
 
         match restart.strategy {
@@ -426,7 +469,9 @@ impl ProgramSupervisor {
     /// Starts a new program at other ports, and switches the traffic to it. Rolls back to the old program if the new
     /// one fails its trial.
     async fn restart_with_overlap(&mut self, restart: &mut Restart) -> RestartResult {
-        let (new, new_apps) = match self.start_next(restart).await {
+        let old_names: Vec<AppName> = self.apps().into_iter().map(|app| app.app.name).collect();
+        let (started, baseline) = tokio::join!(self.start_next(restart), self.shared.offering.baseline(&old_names));
+        let (new, new_apps) = match started {
             Ok(started) => started,
             Err(reason) => {
                 let _ = self.shared.offering.start_checking_next(Vec::new());
@@ -442,6 +487,7 @@ impl ProgramSupervisor {
             self.shared.offering.watch_traffic(takeovers(&self.apps(), &new_apps, restart.deadline)).await;
         }
 
+        self.shared.offering.keep_in_reserve(&self.apps()).await;
         let old_apps = self.switch(&new_apps, restart).await;
         self.previous = self.set_program(new);
         self.forget_failures();
@@ -449,15 +495,7 @@ impl ProgramSupervisor {
             info!("restart: process {new_pid} takes over from process {old_pid}");
         }
 
-        // Monitor the new program for a trial period only if a rollback is possible or `--watch` was given. `scrimp
-        // restart` can only roll back to an old process that still runs, while a deploy can restore the previous
-        // programs itself.
-        let can_roll_back = !restart.is_rollback() && (self.previous.is_some() || restart.is_deploy());
-        let verdict = if can_roll_back || restart.watch.is_some() {
-            self.run_trial(restart, &new_apps, &unreachable_balancers).await
-        } else {
-            Ok(None)
-        };
+        let verdict = self.run_trial(restart, &new_apps, &baseline, &unreachable_balancers).await;
 
         let has_lost_old = self.previous.take_if(Program::has_ended).is_some();
         let mut result = match (verdict, self.obstacle_to_rollback(&old_apps)) {
@@ -476,6 +514,7 @@ impl ProgramSupervisor {
         // There was no rollback, so the new program stays even if it has failed. Stop comparing the responses, and
         // drain and stop the old program.
         self.shared.offering.let_old_serve(false).await;
+        self.shared.offering.keep_in_reserve(&[]).await;
         self.shared.offering.watch_traffic(Vec::new()).await;
         match self.previous.take() {
             Some(old) => result.retired = Some(self.retire(old, old_apps, restart.deadline)),
@@ -530,6 +569,7 @@ impl ProgramSupervisor {
     /// Switches the traffic back to the old program, and stops the new one once it has finished its requests.
     async fn roll_back(&mut self, old_apps: &[AppConfig], restart: &Restart, reason: &str) -> RestartResult {
         let new_apps = self.switch(old_apps, restart).await;
+        self.shared.offering.keep_in_reserve(&[]).await;
 
         let old_pid = self.previous.as_ref().and_then(Program::id).unwrap_or_default();
         if let Some(old) = self.previous.take()
@@ -544,30 +584,42 @@ impl ProgramSupervisor {
         RestartResult::new(DeployOutcome::RolledBack, format!("process {old_pid} serves again: {reason}"))
     }
 
-    /// Monitors the new program, which serves `new_apps`, during its trial period. Ignores connection failures of the
-    /// balancers in `unreachable_balancers`, which could not reach the old program either. Returns the request
-    /// statistics with `--watch`, and otherwise `None`. An error says why the program has failed.
+    /// Monitors the new program, which serves `new_apps`, until the balancers have confirmed it and its trial period is
+    /// over. `baseline` and `unreachable_balancers` show which balancers could not serve the old program either.
+    /// Returns the request statistics with `--watch`, and otherwise `None`. An error says why the program has failed.
     async fn run_trial(
         &mut self,
         restart: &mut Restart,
         new_apps: &[AppConfig],
+        baseline: &Baseline,
         unreachable_balancers: &[NodeName],
     ) -> Result<Option<WatchResult>, String> {
-        let length = restart.trial();
+        // A trial period is useless without a rollback. `scrimp restart` can only roll back to an old process that
+        // still runs, while a deploy can restore the previous programs itself.
         let is_deploy = restart.is_deploy();
-        let note = if is_deploy { "" } else { ". The trial continues if this command is interrupted" };
-        show_progress(
-            &self.report,
-            &format!("the new program gets the requests, and is on trial for {length:?}{note}"),
-        );
+        let has_trial_period = self.previous.is_some() || is_deploy || restart.watch.is_some();
+        let length = if has_trial_period { restart.trial() } else { Duration::ZERO };
+        if !length.is_zero() {
+            let note = if is_deploy { "" } else { ". The trial continues if this command is interrupted" };
+            let progress = format!("the new program gets the requests, and is on trial for {length:?}{note}");
+            show_progress(&self.report, &progress);
+        }
 
-        let passed = async {
+        let offering = &self.shared.offering;
+        let confirmed = async {
+            let names: Vec<AppName> = new_apps.iter().map(|app| app.app.name.clone()).collect();
+            offering.confirm(&names, baseline, restart.deadline).await?;
+            offering.keep_in_reserve(&[]).await;
+            Ok(())
+        };
+        let observed = async {
             if restart.watch.is_none() {
-                sleep(TRIAL).await;
+                sleep(length).await;
                 return Ok(None);
             }
-            watch_responses(&self.shared.offering, &self.report, new_apps, length, restart.deadline).await.map(Some)
+            watch_responses(offering, &self.report, new_apps, length, restart.deadline).await.map(Some)
         };
+        let passed = async { tokio::try_join!(confirmed, observed).map(|((), watched)| watched) };
 
         tokio::select! {
             biased;
@@ -651,21 +703,13 @@ impl ProgramSupervisor {
         let mut next = self.start_new(&apps, restart).map_err(|error| error.to_string())?;
 
         let deadline = restart.deadline;
-        let old_apps = if self.program.is_some() { self.apps() } else { Vec::new() };
-        let tested = if restart.is_rollback() { &[][..] } else { &apps };
-
-        // A failed smoke test is tolerated if the old program fails it too. A deploy without an old program has nothing
-        // to compare with, so it tolerates a failure only if its status is 4xx.
-        let must_pass = restart.is_deploy() && old_apps.is_empty();
+        let offering = &self.shared.offering;
+        let smoke_test = restart.smoke_test(offering, &apps);
         let checked = async {
-            self.shared.offering.wait_for_next(deadline).await?;
+            offering.wait_for_next(deadline).await?;
 
             show_progress(&self.report, SMOKE_TEST);
-            let remarks = smoke::compare(&self.shared.offering, tested, &old_apps, deadline).await?;
-            if must_pass && let Some(remark) = remarks.iter().find(|remark| !remark.is_client_error) {
-                return Err(remark.text.clone());
-            }
-            Ok(remarks)
+            smoke_test.await
         };
 
         let outcome = tokio::select! {
@@ -675,7 +719,7 @@ impl ProgramSupervisor {
         };
         match outcome {
             Ok(remarks) => {
-                restart.remarks = remarks.into_iter().map(|remark| remark.text).collect();
+                restart.remarks = remarks;
                 Ok((next, apps))
             }
             Err(reason) => {
@@ -775,7 +819,7 @@ impl ProgramSupervisor {
 
             let remarks = check_in_place(&self.shared.offering, &self.report, &apps, restart).await?;
             run_trial_in_place(&self.shared.offering, &self.report, &apps, restart).await?;
-            Ok(remarks.iter().fold(text, |text, remark| format!("{text}; {}", remark.text)))
+            Ok(remarks.iter().fold(text, |text, remark| format!("{text}; {remark}")))
         };
         let status = tokio::select! {
             checked = checked => return checked,
@@ -849,27 +893,22 @@ fn check_watch(strategy: Strategy, apps: &[AppName]) -> Result<(), String> {
     Ok(())
 }
 
-/// Runs the health checks and smoke tests of `apps` after a restart in place. Returns the smoke tests that fail with a
-/// 4xx status, which is tolerated. Any other failure is an error.
+/// Runs the health checks and smoke tests of `apps` after a restart in place. Returns the messages about pages that
+/// fail, but do not stop the restart.
 async fn check_in_place(
     offering: &Offering,
     report: &watch::Sender<ProgramReport>,
     apps: &[AppConfig],
     restart: &Restart,
-) -> Result<Vec<smoke::Remark>, String> {
+) -> Result<Vec<String>, String> {
     // Check all of the program's applications, even those that the user keeps drained.
     let is_own = |name: &AppName| apps.iter().any(|app| app.app.name == *name);
     offering.wait_until_healthy(is_own, Instant::now() + restart.deadline).await.map_err(with_slow_start_hint)?;
 
     show_progress(report, SMOKE_TEST);
-    let tested = if restart.is_rollback() { &[] } else { apps };
-    let remarks = smoke::compare(offering, tested, &[], restart.deadline).await?;
-
-    if let Some(smoke::Remark { text, .. }) = remarks.iter().find(|remark| !remark.is_client_error) {
-        let note = if restart.is_deploy() { "" } else { ". The new program serves anyway, because its port is fixed" };
-        return Err(format!("{text}{note}"));
-    }
-    Ok(remarks)
+    let note =
+        if restart.is_deploy() { "" } else { ". The new program serves anyway, because the old one has stopped" };
+    restart.smoke_test(offering, apps).await.map_err(|failure| failure + note)
 }
 
 /// Waits for the trial period of a deploy in place, and fails if one of `apps` is unhealthy at its end. A database

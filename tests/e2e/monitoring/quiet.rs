@@ -22,7 +22,7 @@ fn refuse_broken_releases(site: &Site, framework: Framework, keys: &str, timeout
     let [machine] = shop(site, [framework], keys);
     machine.install("r2", "500");
     machine.node.expect("restart", 1, &["nothing has changed", "smoke test of web: GET / returns 500", "new program"]);
-    let asked = ["r2", "r2", "r1"].map(|release| format!("{release} GET / {HOST} {SMOKE_TEST}"));
+    let asked = ["r1", "r2", "r2"].map(|release| format!("{release} GET / {HOST} {SMOKE_TEST}"));
     assert_eq!(machine.requests(), asked);
     machine.install("r3", "hang");
     machine.node.expect("restart", 1, &[&format!("GET / gets no response within {timeout}")]);

@@ -1,0 +1,130 @@
+//! The checks that make a deploy's exit status 0 a promise: the site's pages still work, and each running balancer
+//! serves the new version. A program's own restart takes the same steps for its applications.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use scrimp_config::{AppConfig, Config};
+use scrimp_model::app::App;
+use scrimp_model::name::{AppName, SiteName};
+use scrimp_offer::offering::Baseline;
+use scrimp_offer::smoke::{Replacement, SmokeRun};
+
+use super::{Backend, Deployment};
+
+/// The state of a site before a deploy, with which its new version is compared.
+#[derive(Clone)]
+pub(super) struct Reference {
+    pub(super) smoke: Arc<SmokeRun>,
+    /// How the balancers have served the old version.
+    baseline: Baseline,
+}
+
+impl Backend {
+    /// Asks the balancers whether they would serve the new site file, and records the [`Reference`]. This comes before
+    /// the migration, which could break the old version, and cannot be undone.
+    pub(super) async fn dry_run(&mut self, deployment: Deployment) -> Result<String, String> {
+        let site = &deployment.site.name;
+        let mut new = self.read_site(Some(&deployment.site))?;
+        let new_apps = self.programs.state().continue_in(&mut new)?;
+        let offering = self.offering.clone();
+        let old_apps = offering.apps();
+
+        // Balancers must load an application if its settings change, or if its new program gets another port.
+        let needs_loading = |app: &&AppConfig| is_at_new_port(app) || old_apps.iter().all(|old| old.app != app.app);
+        let proposed: Vec<App> = of_site(&new_apps, site).filter(needs_loading).map(|app| app.app.clone()).collect();
+        let old_names = names(of_site(&old_apps, site));
+
+        let ask_balancers = async {
+            if proposed.is_empty() {
+                return Ok(Baseline::default());
+            }
+            offering.dry_run(proposed).await?;
+            Ok::<_, String>(offering.baseline(&old_names).await)
+        };
+        let record_pages = async { Ok(SmokeRun::begin(&offering, Some(site), &new_apps, |_| true).await) };
+        let (baseline, smoke) = self.supervise(async { tokio::try_join!(ask_balancers, record_pages) }).await??;
+
+        let reference = Some(Reference { smoke: Arc::new(smoke), baseline });
+        self.deployment = Some(Deployment { reference, ..deployment });
+        Ok(String::new())
+    }
+
+    /// Runs the smoke test for the pages that need no applications besides `started` and those that have started
+    /// earlier. Returns one line for each page that fails, but does not stop the deploy.
+    pub(super) async fn test_pages(
+        &mut self,
+        reference: &Reference,
+        started: &[AppConfig],
+        limit: Duration,
+    ) -> Result<Vec<String>, String> {
+        self.supervise(reference.smoke.check(started, Replacement::Alongside, limit)).await?
+    }
+
+    /// Returns the applications of `site` in `new` whose programs a deploy has started or kept, with their current ports.
+    pub(super) fn apps_of_programs(&self, site: &SiteName, new: &Config) -> Vec<AppConfig> {
+        let running = self.offering.apps();
+        let current = |app: &AppConfig| {
+            let at_auto_port = running.iter().find(|running| app.has_auto_port && running.app.name == app.app.name);
+            at_auto_port.unwrap_or(app).clone()
+        };
+        of_site(&new.apps, site).filter(|app| app.program.is_some()).map(current).collect()
+    }
+
+    /// Offers the new settings of the site's static files while the old files are still served, and waits until the
+    /// balancers have loaded them. Only these settings may protect the new files.
+    pub(super) async fn offer_settings_of_files(
+        &mut self,
+        reference: &Reference,
+        site: &SiteName,
+        new: &Config,
+        limit: Duration,
+    ) -> Result<(), String> {
+        let mut apps = self.offering.apps();
+        let mut changed = Vec::new();
+        for next in of_site(&new.apps, site).filter(|next| next.files.is_some()) {
+            let is_predecessor = |old: &&mut AppConfig| old.files.is_some() && old.app.name == next.app.name;
+            let Some(running) = apps.iter_mut().find(is_predecessor) else { continue };
+
+            let app = App { port: running.app.port, ..next.app.clone() };
+            if app != running.app {
+                changed.push(app.name.clone());
+                running.app = app;
+            }
+        }
+        if changed.is_empty() {
+            return Ok(());
+        }
+
+        let offering = self.offering.clone();
+        offering.replace_apps(apps, Vec::new()).await;
+        self.supervise(offering.confirm(&changed, &reference.baseline, limit)).await?
+    }
+
+    /// Waits until the balancers serve the applications that differ from `old_apps`.
+    pub(super) async fn confirm_changes(
+        &mut self,
+        reference: &Reference,
+        old_apps: &[AppConfig],
+        limit: Duration,
+    ) -> Result<(), String> {
+        let offering = self.offering.clone();
+        let is_changed = |app: &&AppConfig| old_apps.iter().all(|old| old.app != app.app);
+        let changed = names(offering.apps().iter().filter(is_changed));
+
+        self.supervise(offering.confirm(&changed, &reference.baseline, limit)).await?
+    }
+}
+
+/// Whether each new program of the application listens at another port.
+fn is_at_new_port(app: &AppConfig) -> bool {
+    app.has_auto_port && app.program.is_some()
+}
+
+pub(super) fn of_site<'a>(apps: &'a [AppConfig], site: &'a SiteName) -> impl Iterator<Item = &'a AppConfig> {
+    apps.iter().filter(move |app| app.site.as_ref() == Some(site))
+}
+
+fn names<'a>(apps: impl Iterator<Item = &'a AppConfig>) -> Vec<AppName> {
+    apps.map(|app| app.app.name.clone()).collect()
+}

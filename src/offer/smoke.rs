@@ -1,0 +1,288 @@
+//! The smoke test of a deploy or a restart: each page that has worked before must still work afterwards.
+//!
+//! 1. [`SmokeRun::begin`] requests the pages from the old version with its old settings, before anything changes.
+//! 2. [`SmokeRun::check`] requests them from the new version, each time that a part of it has started. A page that leads
+//!    to a part that has not started yet waits for a later call.
+//!
+//! A [`Visit`] decides which requests a page needs, and [`SmokeTrial`] judges the results.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use scrimp_config::AppConfig;
+use scrimp_health::smoke::send_request;
+use scrimp_judge::deploy::{SmokeStep, SmokeTrial, better_result};
+use scrimp_judge::visit::{Address, Comparison, Site, Visit, VisitStep};
+use scrimp_model::name::{AppName, SiteName};
+use scrimp_model::smoke::{PageResult, SMOKE_TIMEOUT};
+use scrimp_model::tunnel::Location;
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout_at};
+
+use crate::files::start_trial_server;
+use crate::offering::Offering;
+
+/// Maximum number of pages that are requested at the same time.
+const PARALLEL_PAGES: usize = 8;
+
+const HINT: &str = "If that change is intended, set another page in `smoke-test`";
+
+/// Where each application of one version listens. `None` for one that should run, but does not listen.
+type Locations = BTreeMap<AppName, Option<Location>>;
+
+/// How the new version replaces the old one. That decides what a failed page is compared with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Replacement {
+    /// The old version still runs, so it can be asked again.
+    Alongside,
+    /// Like `Alongside`, for `scrimp restart`. It lets a page fail if no old program runs, because it cannot restore one.
+    RestartAlongside,
+    /// The old version has stopped.
+    InPlace,
+}
+
+/// The smoke test of one deploy or restart.
+#[derive(Debug)]
+pub struct SmokeRun {
+    offering: Offering,
+    old: Site,
+    old_locations: Locations,
+    new: Site,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The pages that the new version has not passed yet.
+    pending: Vec<PendingPage>,
+    /// The applications of the new version that have started.
+    locations: Locations,
+    /// The servers for the files of the new version, until the deploy ends.
+    file_servers: Vec<scrimp_files::Server>,
+}
+
+#[derive(Debug, Clone)]
+struct PendingPage {
+    comparison: Comparison,
+    /// The result of the old version before the deploy.
+    before: PageResult,
+    /// What messages call a version of the page's application: "program" or "version".
+    noun: &'static str,
+}
+
+/// What [`SmokeRun::check`] has found out about one page.
+enum Finding {
+    Passed,
+    /// The page fails, but that is no regression. The message is for the user.
+    Remark(String),
+    /// The page leads to an application that has not started yet.
+    Postponed(Box<PendingPage>),
+}
+
+impl SmokeRun {
+    /// Requests the pages of the smoke tests from the version of `site` that runs now. `new_apps` are all applications
+    /// of the machine after the change. The pages are those of the site's applications that `is_tested` selects.
+    pub async fn begin(
+        offering: &Offering,
+        site: Option<&SiteName>,
+        new_apps: &[AppConfig],
+        is_tested: impl Fn(&AppConfig) -> bool,
+    ) -> Self {
+        let old_apps = offering.apps();
+        let is_own = |app: &&AppConfig| app.site.as_ref() == site;
+
+        let mut old_locations = Locations::new();
+        for app in old_apps.iter().filter(is_own) {
+            old_locations.insert(app.app.name.clone(), offering.checked_location(app));
+        }
+        let old = version_of(site, &old_apps);
+        let new = version_of(site, new_apps);
+        let mut run = Self { offering: offering.clone(), old, old_locations, new, state: Mutex::default() };
+
+        let mut comparisons = Vec::new();
+        for app in new_apps.iter().filter(is_own).filter(|app| is_tested(app)) {
+            comparisons.extend(run.new.comparisons(&app.app, &run.old).into_iter().map(|one| (app, one)));
+        }
+
+        // The deploy may be the fix for an old version that hangs, so limit the time for all its pages together.
+        let deadline = tokio::time::Instant::now() + SMOKE_TIMEOUT;
+        let record = async |(app, comparison): (&AppConfig, Comparison)| {
+            let before = timeout_at(deadline, run.request_old(&comparison)).await;
+            let before = before.unwrap_or(PageResult::TimedOut(SMOKE_TIMEOUT));
+
+            // An application that scrimp does not run may be started later. Test it only if it responds now.
+            let is_external = app.program.is_none() && app.files.is_none();
+            let is_testable = !is_external || matches!(before, PageResult::Status(..));
+            let noun = if app.program.is_some() { "program" } else { "version" };
+            is_testable.then_some(PendingPage { comparison, before, noun })
+        };
+        let recordings: Vec<_> = comparisons.into_iter().map(record).collect();
+        let pages: Vec<Option<PendingPage>> = stream::iter(recordings).buffered(PARALLEL_PAGES).collect().await;
+
+        run.state.get_mut().pending = pages.into_iter().flatten().collect();
+        run
+    }
+
+    /// Adds `started` to the applications of the new version that can be tested, and tests the pages that need no
+    /// others. An application that is still starting has `limit` to respond. Returns a message for each page that
+    /// fails, but is no regression.
+    ///
+    /// # Errors
+    /// If a page is worse than in the old version, or fails without an old version to compare with. The message reports
+    /// that page.
+    pub async fn check(
+        &self,
+        started: &[AppConfig],
+        replacement: Replacement,
+        limit: Duration,
+    ) -> Result<Vec<String>, String> {
+        let mut state = self.state.lock().await;
+        for app in started {
+            self.add(&mut state, app).await?;
+        }
+
+        let deadline = Instant::now() + limit;
+        let State { pending, locations, .. } = &mut *state;
+        let trials: Vec<_> =
+            pending.iter().map(|page| self.try_page(page.clone(), locations, replacement, deadline)).collect();
+        let findings: Vec<Finding> = stream::iter(trials).buffered(PARALLEL_PAGES).try_collect().await?;
+
+        pending.clear();
+        let mut remarks = Vec::new();
+        for finding in findings {
+            match finding {
+                Finding::Passed => {}
+                Finding::Remark(remark) => remarks.push(remark),
+                Finding::Postponed(page) => pending.push(*page),
+            }
+        }
+        Ok(remarks)
+    }
+
+    /// Finds where a started application of the new version listens. For static files, starts a server of their own,
+    /// because the running one must keep serving the old files.
+    async fn add(&self, state: &mut State, app: &AppConfig) -> Result<(), String> {
+        let name = &app.app.name;
+        if state.locations.contains_key(name) {
+            return Ok(());
+        }
+
+        let trial =
+            start_trial_server(app).map_err(|error| format!("application {name}: cannot try its files: {error}"))?;
+        let location = match trial {
+            Some((server, trial_app)) => {
+                state.file_servers.push(server);
+                self.offering.locate(&trial_app).await
+            }
+            // Only the health check verifies that the program's user owns a port that scrimp has chosen.
+            None if app.has_auto_port => self.offering.checked_location(app),
+            None => self.offering.locate(app).await,
+        };
+
+        state.locations.insert(name.clone(), location);
+        Ok(())
+    }
+
+    /// Requests one page from the new version, with retries until `deadline`, and compares it with the old version.
+    async fn try_page(
+        &self,
+        page: PendingPage,
+        locations: &Locations,
+        replacement: Replacement,
+        deadline: Instant,
+    ) -> Result<Finding, String> {
+        let mut trial = SmokeTrial::new(deadline);
+        let (failure, address) = loop {
+            let Some((result, address)) = visit(&self.new, &page.comparison.new, locations).await else {
+                return Ok(Finding::Postponed(Box::new(page)));
+            };
+
+            match trial.record_result(result.clone(), Instant::now()) {
+                SmokeStep::Retry(delay) => sleep(delay).await,
+                SmokeStep::Passed => return Ok(Finding::Passed),
+                _ => break (result, address),
+            }
+        };
+
+        // The old version may have failed by chance before the deploy, so ask it again if it still runs.
+        let mut reference = page.before.clone();
+        let old_runs = replacement != Replacement::InPlace;
+        if old_runs && !matches!(reference, PageResult::Status(..400, _)) {
+            reference = better_result(reference, self.request_old(&page.comparison).await);
+        }
+
+        let noun = page.noun;
+        let description = page.describe(&failure, &address);
+        let has_reference = !matches!(reference, PageResult::NotSent(_));
+        match trial.record_result(reference, Instant::now()) {
+            SmokeStep::Refused(_) if old_runs => {
+                Err(format!("{description}. The old {noun} passes, and keeps serving. {HINT}"))
+            }
+            SmokeStep::Refused(_) => Err(format!("{description}. The old {noun} has passed. {HINT}")),
+            SmokeStep::NoWorse(_) if has_reference => {
+                Ok(Finding::Remark(format!("{description}, but the old {noun} fails too")))
+            }
+            SmokeStep::NoWorse(_) => {
+                // Without a reference, a status of 4xx is often harmless: many APIs respond so at `/`.
+                let is_client_error = matches!(failure, PageResult::Status(..500, _));
+                if !is_client_error && replacement != Replacement::RestartAlongside {
+                    return Err(format!("{description}. {HINT}"));
+                }
+
+                let is_new_page = page.comparison.old.is_none() && !self.old.apps.is_empty();
+                let excuse = if is_new_page { "that address is new".to_owned() } else { format!("no old {noun} runs") };
+                Ok(Finding::Remark(format!("{description}, but {excuse}")))
+            }
+            _ => Ok(Finding::Passed),
+        }
+    }
+
+    async fn request_old(&self, comparison: &Comparison) -> PageResult {
+        let visited = match &comparison.old {
+            Some(address) => visit(&self.old, address, &self.old_locations).await,
+            None => None,
+        };
+        visited.map_or_else(|| PageResult::NotSent("the old version has no such page".to_owned()), |(result, _)| result)
+    }
+}
+
+impl PendingPage {
+    /// Describes how the page has failed in the new version. `address` is where its redirects have led.
+    fn describe(&self, failure: &PageResult, address: &Address) -> String {
+        let Comparison { app, page, .. } = &self.comparison;
+        let place = if self.comparison.is_main(address) && self.comparison.is_main(&self.comparison.new) {
+            String::new()
+        } else {
+            format!(" (at {address})")
+        };
+        format!("the new {} fails the smoke test of {}: GET {page} {failure}{place}", self.noun, app.name)
+    }
+}
+
+/// Splits the applications of a machine into those of `site` and the others.
+fn version_of(site: Option<&SiteName>, apps: &[AppConfig]) -> Site {
+    let (own, others): (Vec<&AppConfig>, Vec<&AppConfig>) = apps.iter().partition(|app| app.site.as_ref() == site);
+    let plain = |apps: Vec<&AppConfig>| apps.into_iter().map(|app| app.app.clone()).collect();
+    Site { apps: plain(own), neighbours: plain(others) }
+}
+
+/// Opens `address` in one version of a site. Returns the result, and the last address that was requested. Returns `None`
+/// if a request must go to an application that is not in `locations`.
+async fn visit(site: &Site, address: &Address, locations: &Locations) -> Option<(PageResult, Address)> {
+    let mut visit = Visit::new(site, address.clone());
+    let mut step = visit.step();
+
+    loop {
+        let request = match step {
+            VisitStep::Send(request) => request,
+            VisitStep::Done(result) => return Some((result, visit.address().clone())),
+        };
+
+        let response = match locations.get(&request.app)? {
+            Some(location) => send_request(&request, location).await,
+            None => Err(PageResult::NotSent(format!("application {} does not listen", request.app))),
+        };
+        step = response.map_or_else(VisitStep::Done, |response| visit.record(response));
+    }
+}
