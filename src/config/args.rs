@@ -343,8 +343,8 @@ other streams are closed as by `scrimp drain`.
 
 With --watch, that trial lasts as long as you say. A GET that the new program fails goes to the old
 one, whose response the visitor gets. scrimp then compares the page in both programs, and rolls back
-if only the new one keeps failing or hanging. Other requests need 16 failures. Without such proof,
-the new program stays, and the command says that it was not judged.
+if only the new one keeps failing or hanging. A POST goes only to the new one. Without such proof,
+the new program stays, and the command counts its failed, late and 4xx responses.
 
 A database or a program with a fixed port never runs twice. The old one is drained and stopped first.
 Meanwhile, other machines serve its requests. If there are none, the requests wait for up to 5 s.

@@ -194,7 +194,7 @@ impl Record {
         let apps = if let Apps::Inline(catalog) = &self.apps { catalog.apps.as_slice() } else { &[] };
         let mut empty = Self { apps: Apps::Outline(Vec::new()), states: Vec::new(), ..self.clone() };
         if let Some(last) = &mut empty.deploys.last {
-            last.reason = None;
+            last.details = None;
         }
 
         // Reserve 2 bytes: the length prefixes of the lists `outline` and `states` may each grow by one byte as entries
@@ -383,13 +383,14 @@ mod tests {
 
         let port = Port::new(u16::MAX).unwrap();
         let apps = vec![name(0).parse().unwrap(); DEPLOY_APPS_MAX];
-        record.deploys.watched = vec![Takeover { old: port, new: port, deadline_seconds: u16::MAX }; DEPLOY_APPS_MAX];
+        record.deploys.watched =
+            vec![Takeover { old: port, new: port, deadline_seconds: u16::MAX, diverts_gets: true }; DEPLOY_APPS_MAX];
         record.deploys.last = Some(Deploy {
             number: u32::MAX,
             apps,
             outcome: DeployOutcome::Failed,
             release: None,
-            reason: None,
+            details: None,
             only_check: Some(scrimp_model::deploy::OnlyCheck::SmokeTest),
         });
 
@@ -397,7 +398,7 @@ mod tests {
         assert_eq!(Record::decode(&record.encode()).unwrap().deploys, record.deploys);
         assert!(record.encode_outline().len() <= RECORD_BYTES_MAX);
 
-        record.deploys.watched.push(Takeover { old: port, new: port, deadline_seconds: u16::MAX });
+        record.deploys.watched.push(Takeover { old: port, new: port, deadline_seconds: u16::MAX, diverts_gets: true });
         assert_eq!(Record::decode(&record.encode()), None);
     }
 

@@ -2,7 +2,7 @@
 //! another backend (the reference) and then from the suspect, and compares the results. This module does no I/O.
 //!
 //! Once the suspect has done worse, its visitors go to the reference. This lets a mere backlog drain, and makes the
-//! reference prove that it can carry the same load.
+//! reference prove that it can carry the same load. During a watched deploy, only their GETs move.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ pub(crate) struct Plan {
     /// page for comparison.
     pub(crate) must_work: bool,
     /// Whether the suspected backend is a newly deployed program that can still be rolled back. If so, it stops getting
-    /// visitors after any result that is worse than the reference backend's. Other backends stop getting them only if
+    /// GETs after any result that is worse than the reference backend's. Other backends lose their visitors only if
     /// they are slow.
     pub(crate) is_watched: bool,
     /// The suspected backend is declared broken after doing worse than the reference backend this many times in a row.

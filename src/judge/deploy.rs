@@ -1,7 +1,7 @@
 //! Decides whether a new program may serve, and whether it may stay. This module does no I/O.
 //!
 //! ```text
-//!   starting ──► SmokeTrial ──► Watch: watching ⇄ the old program serves ──► kept
+//!   starting ──► SmokeTrial ──► Watch: watching ⇄ the old program serves GETs ──► kept
 //!                    └──► refused              └──► undone
 //! ```
 
@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use scrimp_model::app::{App, Transport};
 use scrimp_model::backend::Section;
-use scrimp_model::deploy::{CheckState, SectionCounts, TakeoverTraffic, TrafficReport};
+use scrimp_model::deploy::{CheckState, FaultCounts, TakeoverTraffic, TrafficReport};
 use scrimp_model::member::NodeId;
 use scrimp_model::name::NodeName;
 use scrimp_model::smoke::PageResult;
 
-use crate::rules::{BROKEN_SCORE, OVERTIME, OVERTIME_SCORE, REPORT_TIMEOUT, ROUND_PAUSE};
+use crate::rules::{OVERTIME, REPORT_TIMEOUT, ROUND_PAUSE};
 
 /// The smoke test of one page before a deploy. It begins with a request to the new program.
 #[derive(Debug)]
@@ -108,9 +108,9 @@ impl SmokeTrial {
 pub enum WatchState {
     /// Requests go to the new program, which is being monitored for errors.
     Watching,
-    /// The new program seems worse, so requests go to the old one until a check that fetches the same page from both
-    /// has finished.
-    OldServes,
+    /// The new program seems worse, so GETs go to the old one until a check that fetches the same page from both has
+    /// finished. All other requests stay at the new program.
+    OldServesGets,
     /// The deploy has passed, and the new program stays. The message has the request counts, and says which traffic
     /// could not be evaluated.
     Kept(String),
@@ -123,13 +123,8 @@ pub enum WatchState {
 pub struct Watch {
     apps: Vec<WatchedApp>,
     ends: Instant,
-    /// Maximum time by which the monitoring of the new program continues past `ends`, while it is unclear whether the
-    /// program is broken.
+    /// Maximum time by which the monitoring of the new program continues past `ends`, while a page is being checked.
     overtime: Duration,
-    /// When the A/B test of the new program against the old one last had a score suspicious enough to extend the
-    /// monitoring. The current score is not enough, because it dips briefly with each request in flight to the old
-    /// program.
-    scored_at: Option<Instant>,
     /// The balancers that have sent at least one report about the new program's traffic.
     counting: BTreeSet<NodeName>,
 }
@@ -148,13 +143,7 @@ impl Watch {
     /// duration of a check that compares one page of the old and the new program.
     pub fn new(apps: impl IntoIterator<Item = App>, ends: Instant, deadline: Duration) -> Self {
         let apps = apps.into_iter().map(|app| WatchedApp { app, reports: BTreeMap::new() }).collect();
-        Self {
-            apps,
-            ends,
-            overtime: OVERTIME.max(deadline.saturating_mul(2)),
-            scored_at: None,
-            counting: BTreeSet::new(),
-        }
+        Self { apps, ends, overtime: OVERTIME.max(deadline.saturating_mul(2)), counting: BTreeSet::new() }
     }
 
     /// Records each active balancer's newest report about the new program's traffic, and returns the state of the
@@ -179,16 +168,11 @@ impl Watch {
         let reports = self.apps.iter().flat_map(|app| app.reports.values());
         let fresh_reports = reports.filter(|(_, arrived)| now < *arrived + REPORT_TIMEOUT);
         let check = fresh_reports.map(|(traffic, _)| &traffic.check).max();
-
-        if self.apps.iter().any(|app| app.score() >= OVERTIME_SCORE) {
-            self.scored_at = Some(now);
-        }
-        let has_high_score = self.scored_at.is_some_and(|at| now < at + REPORT_TIMEOUT);
-        let is_undecided = check >= Some(&CheckState::Checked) || has_high_score;
+        let is_checking = check >= Some(&CheckState::Checked);
 
         match now.checked_duration_since(self.ends) {
-            Some(overtime) if !is_undecided || overtime >= self.overtime => WatchState::Kept(self.summary(balancers)),
-            _ if check == Some(&CheckState::Avoided) => WatchState::OldServes,
+            Some(overtime) if !is_checking || overtime >= self.overtime => WatchState::Kept(self.summary(balancers)),
+            _ if check == Some(&CheckState::Avoided) => WatchState::OldServesGets,
             _ => WatchState::Watching,
         }
     }
@@ -199,17 +183,26 @@ impl Watch {
         self.apps.iter().map(WatchedApp::requests).sum()
     }
 
-    /// Returns the sum of the counter that `count` selects, over all applications and sections (groups of requests,
-    /// such as `GET /product`).
-    pub fn sum(&self, count: fn(SectionCounts) -> u16) -> u64 {
-        self.apps.iter().flat_map(WatchedApp::sections).map(|(_, counts)| u64::from(count(counts))).sum()
+    /// Returns the number of the new program's responses with a 4xx status.
+    #[must_use]
+    pub fn client_errors(&self) -> u64 {
+        self.apps.iter().map(WatchedApp::client_errors).sum()
+    }
+
+    /// Returns the numbers of requests that went wrong at the new program.
+    #[must_use]
+    pub fn faults(&self) -> FaultCounts {
+        self.apps.iter().map(WatchedApp::faults).sum()
     }
 
     fn summary(&self, balancers: &BTreeMap<NodeId, (NodeName, TrafficReport)>) -> String {
         // If no balancer has reported, the request counts of HTTP applications are unknown, not zero.
         let is_blind = self.counting.is_empty() && !balancers.is_empty();
-        let known = self.apps.iter().filter(|app| !is_blind || !app.is_http());
-        let mut notes: Vec<String> = known.map(WatchedApp::summary).collect();
+        let mut known: Vec<&WatchedApp> = self.apps.iter().filter(|app| !is_blind || !app.is_http()).collect();
+
+        // Put the applications with faults first, because a balancer's event has only the beginning of the summary.
+        known.sort_by_key(|app| Reverse((app.faults(), app.client_errors())));
+        let mut notes: Vec<String> = known.into_iter().map(WatchedApp::summary).collect();
 
         let has_http = self.apps.iter().any(WatchedApp::is_http);
         for (name, report) in balancers.values().filter(|(name, _)| has_http && !self.counting.contains(name)) {
@@ -236,18 +229,21 @@ impl WatchedApp {
         self.traffic().map(|traffic| u64::from(traffic.requests)).sum()
     }
 
+    fn client_errors(&self) -> u64 {
+        self.traffic().map(|traffic| u64::from(traffic.client_errors)).sum()
+    }
+
+    fn faults(&self) -> FaultCounts {
+        self.traffic().map(|traffic| traffic.total).sum()
+    }
+
     /// Returns the counts of each section (a group of requests, such as `GET /product`), summed over all balancers, the
     /// worst section first.
-    fn sections(&self) -> Vec<(&Section, SectionCounts)> {
-        let mut sums: BTreeMap<&Section, SectionCounts> = BTreeMap::new();
+    fn sections(&self) -> Vec<(&Section, FaultCounts)> {
+        let mut sums: BTreeMap<&Section, FaultCounts> = BTreeMap::new();
         for (section, counts) in self.traffic().flat_map(|traffic| &traffic.sections) {
             let sum = sums.entry(section).or_default();
-            sum.score = sum.score.saturating_add(counts.score);
-            sum.failed = sum.failed.saturating_add(counts.failed);
-            sum.late = sum.late.saturating_add(counts.late);
-            sum.missing = sum.missing.saturating_add(counts.missing);
-            sum.old_failed = sum.old_failed.saturating_add(counts.old_failed);
-            sum.old_late = sum.old_late.saturating_add(counts.old_late);
+            *sum = *sum + *counts;
         }
 
         let mut sections = Vec::from_iter(sums);
@@ -255,32 +251,16 @@ impl WatchedApp {
         sections
     }
 
-    /// Returns the new program's score in the A/B test against the old one; higher is worse. It is the score of the
-    /// worst section (such as `GET /product`), or that of all requests if that is higher.
-    fn score(&self) -> i32 {
-        let total: i32 = self.traffic().map(|traffic| i32::from(traffic.score)).sum();
-        self.sections().first().map_or(total, |(_, worst)| total.max(worst.score.into()))
-    }
-
     /// Returns a message that explains why the newly deployed program is broken, or `None` if the balancers' traffic
     /// reports do not prove that it is.
     fn proof(&self) -> Option<String> {
-        let name = &self.app.name;
-        let lines = self.lines();
-        if let Some(CheckState::Broken(page)) = self.traffic().map(|traffic| &traffic.check).max() {
-            return Some(format!("in the new {name}, {page}. The old program serves that page{lines}"));
-        }
-
-        if self.score() < BROKEN_SCORE {
-            return None;
-        }
-        let (worst, _) = *self.sections().first()?;
-        Some(format!("the new {name} fails requests for {worst} that the old one serves{lines}"))
+        let CheckState::Broken(page) = self.traffic().map(|traffic| &traffic.check).max()? else { return None };
+        Some(format!("in the new {}, {page}. The old program serves that page{}", self.app.name, self.lines()))
     }
 
     fn summary(&self) -> String {
         let App { name, protocol, .. } = &self.app;
-        let lines = self.lines();
+        let is_faultless = self.faults() == FaultCounts::default() && self.client_errors() == 0;
 
         match self.requests() {
             _ if self.app.is_internal() => format!("{name} was not judged, because it is internal"),
@@ -288,22 +268,29 @@ impl WatchedApp {
                 format!("{name} was not judged: balancers see no responses of a {protocol} application")
             }
             0 => format!("{name} got no requests, so it was not judged"),
-            total if lines.is_empty() => format!("0 of {total} requests to {name} failed or were late"),
-            total => {
-                format!("{name} was not judged: the release may have caused these among its {total} requests{lines}")
-            }
+            total if is_faultless => format!("0 of {total} requests to {name} failed, were late or got 4xx"),
+            total => format!("{name} was not judged: of its {total} requests, {}", self.describe_faults()),
         }
     }
 
-    /// Returns a line for each section (such as `GET /product`) in which the new program had failed, late or 404
-    /// responses. Each begins with a line break.
+    /// Returns the numbers of the requests that went wrong in any way, followed by a line for each section.
+    fn describe_faults(&self) -> String {
+        let FaultCounts { failed, served_by_old, late } = self.faults();
+        let mut text = format!("{failed} failed, {late} were late and {} got 4xx", self.client_errors());
+        if served_by_old > 0 {
+            text += &format!(". Only the old program served {served_by_old}: such requests fail from now on");
+        }
+        text + &self.lines()
+    }
+
+    /// Returns a line for each section (such as `GET /product`) in which requests failed, were late, or were served
+    /// only by the old program. Each begins with a line break.
     fn lines(&self) -> String {
         let mut text = String::new();
-        for (section, SectionCounts { failed, late, missing, old_failed, old_late, .. }) in self.sections() {
-            let not_found = if missing > 0 { format!(", {missing} not found (404)") } else { String::new() };
-            if [failed, late, missing] != [0; 3] {
-                text += &format!("\n  {section}: {failed} failed, {late} late{not_found}");
-                text += &format!(" (old program: {old_failed} failed, {old_late} late)");
+        for (section, FaultCounts { failed, served_by_old, late }) in self.sections() {
+            text += &format!("\n  {section}: {failed} failed, {late} late");
+            if served_by_old > 0 {
+                text += &format!(", {served_by_old} served only by the old program");
             }
         }
         text

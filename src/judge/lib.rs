@@ -7,12 +7,13 @@
 //! | part | method | result |
 //! |---|---|---|
 //! | `check` | sends the same GET to the reference and the suspect | an ejection or a rollback |
-//! | [`Split`](scrimp_model::outlier::Split) | divides the visitors' requests at random | an ejection or a rollback |
+//! | [`Split`](scrimp_model::outlier::Split) | divides the visitors' requests at random | an ejection |
 //! | `check`, without a reference | requests a page that must work | a reported problem |
 //! | `alarm`, `overload` | count the visitors' requests | a reported problem |
 //!
 //! Each balancer has a [`Judge`], and ejects backends on its own. While a deploy is watched, the balancer only reports,
-//! and the backend decides: see [`deploy`].
+//! and the backend decides: see [`deploy`]. A watched deploy has no split, because that would send POSTs to an old
+//! program that may lack their routes.
 //!
 //! This module does no I/O.
 
@@ -55,8 +56,8 @@ const QUESTIONS_MAX: usize = 32;
 /// the checks of other nodes.
 const QUESTIONS_AT_NODE_MAX: usize = 8;
 
-/// For each node that monitors a fresh deploy: the traffic statistics of its old and new programs, which this balancer
-/// sends to it.
+/// For each node that monitors a fresh deploy: the traffic statistics of its new programs, which this balancer sends to
+/// it.
 pub type WatchReports = BTreeMap<NodeId, Vec<TakeoverTraffic>>;
 
 /// A request of a page check. Send it, and pass the result to [`Judge::record_result`].
@@ -196,12 +197,9 @@ impl Judge {
         for (key, endpoint, incident) in incidents {
             self.alarms.record(&incident, &key.0, endpoint, now);
 
-            // While a deploy is monitored, add the old program's incidents (failed or late requests) to the evidence
-            // about the new program, because the new one is judged by comparing the two.
-            let successor = pools.watched.iter().find(|pair| is_same(&pair.old, endpoint)).map(|pair| pair.new.key());
-            let Some(suspect) = self.suspects.get_mut(successor.as_ref().unwrap_or(key)) else { continue };
+            let Some(suspect) = self.suspects.get_mut(key) else { continue };
             if suspect.watch.is_some() {
-                suspect.count(&incident, successor.is_some());
+                suspect.count(&incident);
             }
             if is_judged(pools, endpoint, suspect) {
                 suspect.investigate(&incident, endpoint, &mut self.random, now);
@@ -214,7 +212,9 @@ impl Judge {
         let mut due = Vec::new();
         for (key, check) in self.suspects.iter_mut().filter_map(|(key, suspect)| Some((key, suspect.check.as_mut()?))) {
             let mut serving = pools.routes.iter().flat_map(|route| &route.pool.backends);
-            let has_visitors = serving.any(|backend| (&backend.app, backend.address) == (&key.0, key.1));
+            let is_in_pool = serving.any(|backend| (&backend.app, backend.address) == (&key.0, key.1));
+            let is_diverted = pools.watched.iter().any(|pair| pair.takeover.diverts_gets && pair.new.key() == *key);
+            let has_visitors = is_in_pool && !is_diverted;
             due.extend(check.due_since(has_visitors, now).map(|since| (since, key, check)));
         }
         due.sort_by_key(|(since, ..)| *since);
@@ -245,8 +245,8 @@ impl Judge {
         requests
     }
 
-    /// Returns, for each backend node that is monitoring a deploy for a rollback, the traffic statistics of its old and
-    /// new programs. They are shortened to fit into a datagram.
+    /// Returns, for each backend node that is monitoring a deploy for a rollback, the traffic statistics of its new
+    /// programs. They are shortened to fit into a datagram.
     fn reports(&self) -> WatchReports {
         let mut reports = WatchReports::new();
         for (pair, suspect) in self.suspects.values().filter_map(|suspect| Some((suspect.watch.as_ref()?, suspect))) {
@@ -278,8 +278,8 @@ fn is_same(backend: &Backend, endpoint: &Endpoint) -> bool {
 /// Returns whether outlier detection applies to an endpoint. It does not if the health checks have already taken the
 /// endpoint out of use.
 fn is_judged(pools: &Pools, endpoint: &Endpoint, suspect: &Suspect) -> bool {
-    // While a deploy is monitored, judge the new program even if the old one has the traffic. The old one is only the
-    // baseline for the comparison.
+    // While a deploy is monitored, judge the new program even if it is drained. The old one is only the baseline for
+    // the comparison.
     let is_in_use = endpoint.condition.app_state == AppState::Ready || suspect.watch.is_some();
     let is_reference = || pools.watched.iter().any(|pair| is_same(&pair.old, endpoint));
 

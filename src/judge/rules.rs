@@ -41,8 +41,7 @@ pub(crate) const FAILURES_ALONE: u32 = 2;
 /// backend it is compared with. Two equal programs reach this score by chance once in 17,000 tests.
 pub(crate) const BROKEN_SCORE: i32 = 16;
 
-/// Duration of an A/B test that splits requests between a suspected backend and another one. It does not apply during
-/// `scrimp deploy --watch`.
+/// Duration of an A/B test that splits requests between a suspected backend and another one.
 pub(crate) const SPLIT_TIME: Duration = Duration::from_mins(10);
 
 /// How long a backend is ejected after an A/B test against another backend has found it broken. It then returns on
@@ -62,13 +61,8 @@ pub(crate) const ALARM_FAILURES: u32 = 8;
 /// A path is no longer reported as a problem in the status once no visitor's request for it has failed for this long.
 pub(crate) const ALARM_TIME_MAX: Duration = Duration::from_hours(1);
 
-/// Maximum extra time for which a deploy is watched for a rollback while the evidence is inconclusive: a failed page is
-/// still being checked, or the A/B test of the new version has a score of at least [`OVERTIME_SCORE`].
+/// Maximum extra time for which a deploy is watched for a rollback while a failed page is still being checked.
 pub(crate) const OVERTIME: Duration = Duration::from_mins(1);
-
-/// If the A/B test of a new version against the old one reaches this failure score, the deploy is watched for longer,
-/// to collect more evidence for a rollback.
-pub(crate) const OVERTIME_SCORE: i32 = 4;
 
 /// A deploy is watched for longer while a balancer reports that it still suspects the new version. Such a report
 /// expires after this time, because that balancer may have died.

@@ -79,6 +79,8 @@ struct Stream {
     time: Range<f64>,
     clients: u16,
     assets: usize,
+    /// Whether all requests go to the first balancer. Otherwise each goes to a random one.
+    has_one_balancer: bool,
 }
 
 /// Injects a fault from simulated time 0 on: returns a program's reply to a request, or `None` for the normal reply.
@@ -143,7 +145,7 @@ impl Scenario {
     }
 
     fn during(self, time: Range<f64>, line: &'static str, rate: f64) -> Self {
-        self.with(|own| own.streams.push(Stream { line, rate, time, clients: 200, assets: 0 }))
+        self.with(|own| own.streams.push(Stream { line, rate, time, clients: 200, assets: 0, has_one_balancer: false }))
     }
 
     fn steady(self, line: &'static str, rate: f64) -> Self {
@@ -152,6 +154,10 @@ impl Scenario {
 
     fn clients(self, clients: u16) -> Self {
         self.with(|own| own.streams.last_mut().unwrap().clients = clients)
+    }
+
+    fn at_one_balancer(self) -> Self {
+        self.with(|own| own.streams.last_mut().unwrap().has_one_balancer = true)
     }
 
     fn browsers(self) -> Self {
@@ -282,11 +288,6 @@ fn bad_release_is_undone() {
         deploy("20 times slower", |visit| visit.at_suspect("").then_some(slow(4.0)))
             .busy()
             .with(|one| one.deadline = 8),
-        deploy("a random half fails at 6/s", HALF_FAILS).steady("GET /product/N", 6.0),
-        deploy("a tenth fails at 20/s", TENTH_FAILS).threads(16).steady("GET /product/N", 20.0),
-        deploy("a tenth fails at 6/s", TENTH_FAILS).steady("GET /product/N", 6.0),
-        deploy("all POSTs fail at 1/s", POSTS_FAIL).steady("POST /cart", 1.0),
-        deploy("all POSTs of one client fail", POSTS_FAIL).steady("GET /", 5.0).steady("POST /api", 5.0).clients(1),
     ];
 
     expect(
@@ -301,7 +302,9 @@ fn release_without_enough_evidence_is_not_judged() {
     let scenarios = [
         deploy("no visitor", CART_FAILS),
         deploy("a random half fails at 0.3/s", HALF_FAILS).during(2.0..99.0, "GET /product/N", 0.3),
-        deploy("all POSTs fail at 0.1/s", POSTS_FAIL).during(2.0..99.0, "POST /cart", 0.1),
+        deploy("a tenth fails at 20/s", TENTH_FAILS).threads(16).steady("GET /product/N", 20.0),
+        deploy("all POSTs fail at 1/s", POSTS_FAIL).steady("POST /cart", 1.0),
+        deploy("all POSTs get 403", |visit| visit.at_suspect("POST").then_some(status(403))).steady("POST /cart", 1.0),
         deploy("a page is removed", |visit| visit.at_suspect("GET /cart").then_some(status(404))).busy(),
         // The flood of requests stalls both the old and the new release, so there is no working baseline to compare the
         // new one with.
@@ -335,11 +338,22 @@ fn good_release_stays() {
         deploy("one thread and a report", GOOD).threads(1).steady("GET /", 1.0).one_visitor("GET /report"),
         deploy("a cold cache for 20 s", |visit| (visit.at_suspect("GET /p") && visit.time < 20.0).then_some(slow(3.0)))
             .busy(),
+        deploy("each page takes 1.5 s", |visit| Some(slow(if visit.program == 0 { 1.5 } else { 0.005 })))
+            .threads(16)
+            .steady("GET /product/N", 1.0),
         deploy("a page gives 500 for 3 s", short_error).busy(),
         deploy("503 for 4 s", |visit| (visit.program == 0 && visit.time < 4.0).then_some(status(503))).busy(),
         deploy("/ gives 404 in both", |_| Some(status(404))),
         deploy("a flood before the deploy", GOOD).flood(-5.0, 3.0),
         deploy("a flood in the watch", GOOD).busy().flood(5.0, 3.0),
+        deploy("a flood, and customers who order", GOOD).busy().flood(5.0, 3.0).steady("POST /cart", 2.0),
+        deploy("a flood at one balancer", GOOD).busy().flood(5.0, 3.0).at_one_balancer(),
+        deploy("a small flood at one balancer", GOOD).busy().flood(5.0, 1.0).at_one_balancer(),
+        deploy("a flood at one balancer, whose excess gets 500", GOOD)
+            .busy()
+            .flood(5.0, 1.5)
+            .at_one_balancer()
+            .with(|one| one.backlog = 8),
         deploy("a flood in a watch of 2 min", GOOD).flood(5.0, 3.0).lasting(120.0),
         deploy("a flood that ends", GOOD).busy().during(5.0..15.0, "GET /search/N", 3.0 * CAPACITY),
         deploy("a flood with `connections`", GOOD).flood(-5.0, 3.0).limited(),

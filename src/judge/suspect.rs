@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use scrimp_model::backend::{Incident, IncidentKind, Load, Section};
-use scrimp_model::deploy::{CheckState, SectionCounts, TakeoverTraffic};
+use scrimp_model::deploy::{CheckState, FaultCounts, TakeoverTraffic};
 use scrimp_model::name::NodeName;
 use scrimp_model::outlier::{Outlier, Severity, Split};
 use scrimp_model::pool::{Endpoint, EndpointKey, ProgramPair};
@@ -28,9 +28,8 @@ pub(crate) struct Suspect {
     /// The old and the new program, if this backend is the new program of a deploy that may still be rolled back
     /// automatically.
     pub(crate) watch: Option<ProgramPair>,
-    /// The numbers of failed and late requests of the old and the new program, while a deploy is watched for an
-    /// automatic rollback.
-    counts: BTreeMap<Section, SectionCounts>,
+    /// The requests that went wrong at the new program, while a deploy is watched for an automatic rollback.
+    counts: BTreeMap<Section, FaultCounts>,
     pub(crate) pages: Pages,
     pub(crate) check: Option<Check>,
     split: Option<SplitState>,
@@ -80,36 +79,31 @@ impl Suspect {
         self.split = None;
     }
 
-    /// Counts failed or late requests while a deploy is watched, for the report to the deploying backend. `is_old`
-    /// means that they went to the old program.
-    pub(crate) fn count(&mut self, incident: &Incident, is_old: bool) {
+    /// Counts requests that went wrong while a deploy is watched, for the report to the deploying backend.
+    pub(crate) fn count(&mut self, incident: &Incident) {
         let section = Section::of(&incident.method, &incident.page.path).or_rest(&self.counts);
-        let mut counts = self.counts.get(&section).copied().unwrap_or_default();
-        let count = match (incident.kind, is_old) {
-            (IncidentKind::Failed | IncidentKind::TimedOut, false) => &mut counts.failed,
-            (IncidentKind::Failed | IncidentKind::TimedOut, true) => &mut counts.old_failed,
-            (IncidentKind::Late, false) => &mut counts.late,
-            (IncidentKind::Late, true) => &mut counts.old_late,
-            (IncidentKind::Missing, false) => &mut counts.missing,
-            (IncidentKind::Missing | IncidentKind::Regressed, _) => return,
+        let counts = self.counts.entry(section).or_default();
+        let count = match incident.kind {
+            IncidentKind::Failed | IncidentKind::TimedOut => &mut counts.failed,
+            IncidentKind::Missing | IncidentKind::Regressed => &mut counts.served_by_old,
+            IncidentKind::Late => &mut counts.late,
         };
 
         *count = count.saturating_add(incident.count.try_into().unwrap_or(u16::MAX));
-        self.counts.insert(section, counts);
     }
 
     /// Reacts to requests that went wrong at this backend. Depending on the `incident`, it starts a split (an A/B test
-    /// against other backends) and queues pages to check.
+    /// against other backends) and queues pages to check. The new program of a watched deploy gets no split.
     pub(crate) fn investigate(&mut self, incident: &Incident, endpoint: &Endpoint, random: &mut Rng, now: Instant) {
         let Incident { kind, method, page, client, .. } = incident;
-        if *kind == IncidentKind::Failed {
+        let is_watched = self.watch.is_some();
+        if *kind == IncidentKind::Failed && !is_watched {
             let state = self.split.get_or_insert_with(|| SplitState::new(random, now));
             state.split.open(&Section::of(method, &page.path), 0, Some(*client));
             state.pauses_at = state.pauses_at.max(now + CALM);
         }
 
         let Some(test) = &endpoint.smoke_test else { return };
-        let is_watched = self.watch.is_some();
         let reason = match kind {
             IncidentKind::Regressed if is_watched => Some(Reason::Regressed),
             IncidentKind::Regressed | IncidentKind::Missing => return,
@@ -175,13 +169,8 @@ impl Suspect {
         }
     }
 
-    /// Ejects the backend if its split (A/B test) has shown that it is broken, and drops a split that has expired. Does
-    /// nothing while a deploy is watched, because the deploying backend then evaluates the results itself.
+    /// Ejects the backend if its split (A/B test) has shown that it is broken, and drops a split that has expired.
     pub(crate) fn judge_split(&mut self, random: &mut Rng, now: Instant) {
-        if self.watch.is_some() {
-            return;
-        }
-
         let Some(state) = &mut self.split else { return };
         if now >= state.begins {
             state.ejection = None;
@@ -190,7 +179,8 @@ impl Suspect {
         let scores = state.split.scores();
         let Some((section, score)) = scores.iter().max_by_key(|(_, score)| **score) else { return };
 
-        if sum(&scores).max(*score) >= BROKEN_SCORE {
+        let total = scores.values().copied().fold(0, i32::saturating_add);
+        if total.max(*score) >= BROKEN_SCORE {
             // Eject the backend, and prepare the A/B test that starts when the ejection ends. Its initial score is so
             // high that one more failure ejects the backend again.
             let reason = format!("it fails requests for {section} that another backend serves");
@@ -208,7 +198,7 @@ impl Suspect {
     /// Returns the running split: the A/B test that divides requests between this suspected backend and others. Returns
     /// `None` if there is none or it is paused.
     pub(crate) fn split(&self, now: Instant) -> Option<&Arc<Split>> {
-        let is_running = |state: &&SplitState| self.watch.is_some() || (state.begins..state.pauses_at).contains(&now);
+        let is_running = |state: &&SplitState| (state.begins..state.pauses_at).contains(&now);
         self.split.as_ref().filter(is_running).map(|state| &state.split)
     }
 
@@ -241,21 +231,17 @@ impl Suspect {
             _ => CheckState::Normal,
         };
 
-        let scores = self.split.as_ref().map(|state| state.split.scores()).unwrap_or_default();
-        let saturate = |score: i32| score.clamp(i16::MIN.into(), i16::MAX.into()) as i16;
-        let mut counts = self.counts.clone();
-        for (section, score) in &scores {
-            counts.entry(section.clone()).or_default().score = saturate(*score);
-        }
+        let mut sections = Vec::from_iter(self.counts.clone());
+        sections.sort_by_key(|(_, counts)| Reverse(*counts));
 
-        let mut sections = Vec::from_iter(counts);
-        sections.sort_by_key(|(_, counts)| Reverse(SectionCounts { score: counts.score.max(0), ..*counts }));
-
-        let requests = self.load.requests.load(Ordering::Relaxed).try_into().unwrap_or(u32::MAX);
-        Some(TakeoverTraffic { port, sequence, requests, score: saturate(sum(&scores)), check, sections })
+        Some(TakeoverTraffic {
+            port,
+            sequence,
+            requests: self.load.requests.load(Ordering::Relaxed).try_into().unwrap_or(u32::MAX),
+            client_errors: self.load.client_errors().try_into().unwrap_or(u32::MAX),
+            total: self.counts.values().copied().sum(),
+            check,
+            sections,
+        })
     }
-}
-
-fn sum(scores: &BTreeMap<Section, i32>) -> i32 {
-    scores.values().copied().fold(0, i32::saturating_add)
 }

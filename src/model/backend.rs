@@ -108,6 +108,9 @@ pub struct Load {
     pub slow_responses: AtomicU64,
     /// HTTP responses by status class and latency.
     pub responses: Responses,
+    /// The 404 responses that were discarded to retry the request on [`Load::other_program`]. They are missing from
+    /// `responses`, because no client got them.
+    pub discarded_not_found: AtomicU64,
 }
 
 /// Latency below which a response counts as quick. A backend that responds this fast would also respond to a probe in
@@ -273,6 +276,13 @@ impl Load {
         } else {
             self.slow_responses.fetch_add(1, Ordering::Relaxed);
         }
+    }
+
+    /// Returns the number of this backend's responses with a 4xx status, whether or not a client got them.
+    #[must_use]
+    pub fn client_errors(&self) -> u64 {
+        let [_, _, _, relayed, _] = self.responses.by_class();
+        relayed + self.discarded_not_found.load(Ordering::Relaxed)
     }
 
     /// Returns this backend's counterpart while `scrimp restart --watch` runs the old and the new program side by side:

@@ -1,5 +1,7 @@
 //! Deploys: what a backend reports to the cluster about `scrimp restart`, and what the balancers reply.
 
+use std::iter::Sum;
+use std::ops::Add;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -20,8 +22,8 @@ pub const REPORTED_SECTIONS_MAX: usize = 8;
 /// the 3 s that a balancer may need to find that it cannot connect to the program.
 pub const TRIAL: Duration = Duration::from_secs(4);
 
-/// Maximum length in bytes of the reason for a failed deploy.
-const REASON_BYTES_MAX: usize = 240;
+/// Maximum length in bytes of [`Deploy::details`].
+const DETAILS_BYTES_MAX: usize = 240;
 
 /// The deploys of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,8 +47,8 @@ impl Deploys {
         self.watched.len() <= DEPLOY_APPS_MAX && names <= DEPLOY_APPS_MAX
     }
 
-    /// Drops the release name or the failure reason of the last deploy, if the node's member record might otherwise not
-    /// fit into a gossip datagram.
+    /// Drops the release name or the details of the last deploy, if the node's member record might otherwise not fit
+    /// into a gossip datagram.
     #[must_use]
     pub fn shortened(mut self) -> Self {
         let Some(last) = &mut self.last else { return self };
@@ -58,8 +60,8 @@ impl Deploys {
         if name_bytes > budget {
             last.release = None;
         }
-        if name_bytes + REASON_BYTES_MAX > budget {
-            last.reason = None;
+        if name_bytes + DETAILS_BYTES_MAX > budget {
+            last.details = None;
         }
 
         self
@@ -76,6 +78,9 @@ pub struct Takeover {
     /// The value of `--deadline`. The new program counts as broken if it keeps serving a page worse than the old
     /// program for this many seconds.
     pub deadline_seconds: u16,
+    /// Whether GETs go to the old program, because a page check of some balancer suspects the new one. All balancers
+    /// must do so together. Otherwise the check would compare an idle old program with a new one that is still loaded.
+    pub diverts_gets: bool,
 }
 
 /// A deploy that has finished.
@@ -92,8 +97,8 @@ pub struct Deploy {
     /// Set if a watched deploy has succeeded without any real request to judge it by. It says which check the program
     /// has passed instead.
     pub only_check: Option<OnlyCheck>,
-    /// Why the deploy has not succeeded. Only balancers receive this.
-    pub reason: Option<Line<REASON_BYTES_MAX>>,
+    /// Why the deploy has not succeeded, or else the summary of its watch. Only balancers receive this.
+    pub details: Option<Line<DETAILS_BYTES_MAX>>,
 }
 
 /// The strongest check that a new program has passed, if it got no real request.
@@ -142,7 +147,7 @@ pub enum TrafficReport {
     Counted(Vec<TakeoverTraffic>),
 }
 
-/// One balancer's comparison of the old and the new program of an application that is being deployed (a [`Takeover`]).
+/// One balancer's statistics about the new program of an application that is being deployed (a [`Takeover`]).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeoverTraffic {
     /// The port of the new program.
@@ -151,13 +156,14 @@ pub struct TakeoverTraffic {
     pub sequence: u32,
     /// The number of requests that the new program got.
     pub requests: u32,
-    /// The new program's failure score in the A/B test against the old one, over all sections (method and first path
-    /// segment) together. Higher is worse.
-    pub score: i16,
+    /// The number of the new program's responses with a 4xx status.
+    pub client_errors: u32,
+    /// The counts of all sections together, including those for which `sections` has no room.
+    pub total: FaultCounts,
     /// The result so far of requesting failed or slow pages from both the old and the new program to compare them.
     pub check: CheckState,
     /// The counts for each section (method and first path segment) that had failed or slow requests, the worst first.
-    pub sections: Vec<(Section, SectionCounts)>,
+    pub sections: Vec<(Section, FaultCounts)>,
 }
 
 /// The result so far of a deploy's page checks, in which a balancer requests a failed or slow page from both the old
@@ -171,26 +177,37 @@ pub enum CheckState {
     /// compare them.
     Checked,
     /// The new program has served a checked page worse than the old one. The comparison continues while the old program
-    /// gets the visitors.
+    /// gets the visitors' GETs.
     Avoided,
     /// A page check has proved that the new program is broken. The string is like `GET /cart returns 500`.
     Broken(Line<200>),
 }
 
-/// The failed and slow requests of one section (method and first path segment) while a deploy is monitored. The counts
-/// saturate at 65,535.
+/// Counts the requests that went wrong at a new program while its deploy is watched. The counts saturate at 65,535.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct SectionCounts {
-    /// The new program's failure score in the A/B test against the old one. Higher is worse.
-    pub score: i16,
+pub struct FaultCounts {
     /// The requests that the new program has failed.
     pub failed: u16,
+    /// The requests that failed or got 404 at the new program, and that the old program has then served.
+    pub served_by_old: u16,
     /// The requests to which the new program has responded late or never.
     pub late: u16,
-    /// The requests that got 404 from the new program, and that the old program has then served.
-    pub missing: u16,
-    /// The requests that the old program has failed.
-    pub old_failed: u16,
-    /// The requests to which the old program has responded late or never.
-    pub old_late: u16,
+}
+
+impl Add for FaultCounts {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            failed: self.failed.saturating_add(other.failed),
+            served_by_old: self.served_by_old.saturating_add(other.served_by_old),
+            late: self.late.saturating_add(other.late),
+        }
+    }
+}
+
+impl Sum for FaultCounts {
+    fn sum<I: Iterator<Item = Self>>(counts: I) -> Self {
+        counts.fold(Self::default(), Add::add)
+    }
 }

@@ -547,7 +547,7 @@ impl Pools {
         // 3. Reserve ports.
         let mut local_ports = local_ports::find(&self.local_ports, roster, &map, now);
         let known = known::merge(&self.routes, learned);
-        let mut builder = RouteBuilder::new(self, known, &offers.claims, inputs, offers.refused, now);
+        let mut builder = RouteBuilder::new(self, known, &offers.claims, &offers.watched, inputs, offers.refused, now);
         builder.reserve_web_ports(&mut offers.claims, &mut local_ports);
 
         // 4. Assign each route to one application, and build its pool.

@@ -334,7 +334,8 @@ mod tests {
             let backend = &mut roster.members[1];
             backend.offer =
                 Some(Arc::new(Offer::new(vec![(app(8080), AppState::Draining), (app(8081), AppState::Ready)])));
-            backend.deploys.watched = vec![Takeover { old: port(8080), new: port(8081), deadline_seconds: 30 }];
+            backend.deploys.watched =
+                vec![Takeover { old: port(8080), new: port(8081), deadline_seconds: 30, diverts_gets: false }];
 
             let no_old_process = watch::channel(Some(HashMap::new())).1;
             let feedback = Feedback::new(None, no_old_process, watch::Sender::default().subscribe(), &Board::default());

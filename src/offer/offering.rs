@@ -124,9 +124,6 @@ struct Apps {
     next: Vec<AppConfig>,
     /// The applications at the ports of old programs, which drain.
     old: Vec<AppConfig>,
-    /// Whether the traffic is temporarily back on the old program during a deploy with `--watch`, while a balancer
-    /// checks whether the new program is broken.
-    old_serves: bool,
     /// The applications of replaced programs (a subset of `old`) whose drain has reached its deadline, so that
     /// balancers close their remaining connections.
     closing: Vec<AppConfig>,
@@ -189,7 +186,6 @@ impl Apps {
     /// rollback, to an old one, in which case they stop draining.
     fn prepare_switch(&mut self, to: &[AppConfig]) {
         self.next.clear();
-        self.old_serves = false;
         self.old.retain(|old| !contains_app(to, &old.app));
     }
 
@@ -508,11 +504,8 @@ impl Offering {
         let mut reports = Vec::clone(&self.health.reports.get());
         reports.retain(|report| apps.offers(&report.app));
 
-        // During a deploy, either the old or the new program drains, depending on the old one's health. Decide that
-        // first, because the next line overwrites the health states with drain states.
-        let replaced = self.drained_ports(&apps, &reports);
         self.apply_drains_and_notice(&mut reports);
-        drain_replaced(&mut reports, &replaced, &apps);
+        drain_replaced(&mut reports, &apps);
         self.fill_runtime_settings(&mut reports, &apps);
 
         // Tell this node's end of the tunnel about the applications before gossiping the offer. The tunnel then already
@@ -680,9 +673,9 @@ pub fn target(app: &AppConfig) -> Target {
     }
 }
 
-/// Drains the applications in `replaced`, whose traffic goes to another process during a deploy.
-fn drain_replaced(reports: &mut [LocalAppReport], replaced: &[AppKey], apps: &Apps) {
-    for report in reports.iter_mut().filter(|report| contains_key(replaced, &report.app)) {
+/// Drains the applications of old programs, whose traffic goes to another process during a deploy.
+fn drain_replaced(reports: &mut [LocalAppReport], apps: &Apps) {
+    for report in reports.iter_mut().filter(|report| contains_app(&apps.old, &report.app)) {
         // An application that is unhealthy, or that the user has drained, must not serve as a reserve.
         let may_serve = matches!(report.state, AppState::Ready | AppState::Busy | AppState::Finishing);
 

@@ -9,11 +9,12 @@ The working directory is a release. Its file `fault` is read at each request:
     removed            /cart is not found
     redirect           / redirects to /broken
     starting           all pages respond with 503 for 4 s from the first request
-    websocket          Express fails each WebSocket handshake
+    csrf               Express responds to each POST with 403
     hosts              Django has a wrong ALLOWED_HOSTS
 
 /broken always fails, and /up never. /slow has a capacity of 20 a second. Each request but /up is a line in the file that
 REQUESTS names. A browser gets three images with each page, and 40 slow ones with /gallery.
+In Express, each release but r1 has the form /subscribe, which fails without a query.
 """
 
 import functools

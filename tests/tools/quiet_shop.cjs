@@ -18,12 +18,11 @@ app.use(async ({ method, url, path, headers }, response) => {
   firstRequest ??= Date.now();
   if (fault() === "starting" && Date.now() < firstRequest + 4000) return response.status(503).send(RELEASE);
   if (fault() === "500" || path === "/broken" || (path === "/cart" && fault() === "cart")) return response.status(500).send(RELEASE);
+  if (path === "/subscribe") return response.status(RELEASE === "r1" ? 404 : url.includes("?") ? 200 : 500).send(RELEASE);
+  if (method === "POST" && fault() === "csrf") return response.status(403).send(RELEASE);
   if (path === "/slow") await (queue = queue.then(() => sleep(50)));
   if (path.endsWith(".svg")) return response.type("svg").send("<svg xmlns='http://www.w3.org/2000/svg' width='9' height='9'/>");
   const images = headers["user-agent"]?.includes("Chrome") ? [0, 1, 2] : [];
   response.set("cache-control", "no-store").send(RELEASE + images.map((number) => `<img src=/static/${number}.svg>`).join(""));
 });
-app.listen(process.env.PORT, "127.0.0.1").on("upgrade", (_, socket) => {
-  const head = fault() === "websocket" ? "500 Oops\r\nconnection: close" : "101 OK\r\nconnection: upgrade\r\nupgrade: websocket";
-  socket.on("error", () => {}).end(`HTTP/1.1 ${head}\r\n\r\n`);
-});
+app.listen(process.env.PORT, "127.0.0.1");

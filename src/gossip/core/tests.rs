@@ -9,7 +9,7 @@ use foca::{Codec as _, Header, Member, State};
 use scrimp_model::app::{APPS_MAX, AppState, DOMAINS_MAX};
 use scrimp_model::backend::Section;
 use scrimp_model::deploy::{
-    CheckState, DEPLOY_APPS_MAX, REPORTED_SECTIONS_MAX, SectionCounts, TakeoverTraffic, TrafficReport,
+    CheckState, DEPLOY_APPS_MAX, FaultCounts, REPORTED_SECTIONS_MAX, TakeoverTraffic, TrafficReport,
 };
 use scrimp_model::key::KeyId;
 use scrimp_report::OfferProblem;
@@ -586,13 +586,13 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
     // Build the largest possible feedback.
     let problem = OfferProblem::Refused("shop".parse().unwrap(), "é\n".repeat(1000).into());
     let most = u16::MAX;
-    let score = i16::MIN;
-    let counts = SectionCounts { score, failed: most, late: most, missing: most, old_failed: most, old_late: most };
+    let counts = FaultCounts { failed: most, served_by_old: most, late: most };
     let traffic = TakeoverTraffic {
         port: "65535".parse().unwrap(),
         sequence: u32::MAX,
         requests: u32::MAX,
-        score,
+        client_errors: u32::MAX,
+        total: counts,
         check: CheckState::Avoided,
         sections: vec![(Section::of("GET", &"a".repeat(999)), counts); REPORTED_SECTIONS_MAX / DEPLOY_APPS_MAX],
     };
@@ -661,7 +661,8 @@ fn end_of_a_watch_is_not_confirmed_with_an_older_count() {
 
     // During the watch, the old program happens to have no open request.
     let port = "8080".parse().unwrap();
-    let watched = vec![scrimp_model::deploy::Takeover { old: port, new: port, deadline_seconds: 30 }];
+    let watched =
+        vec![scrimp_model::deploy::Takeover { old: port, new: port, deadline_seconds: 30, diverts_gets: true }];
     receive(&mut lb, now, backend, Message::Record(&record(2, watched))).unwrap();
     report_idle(&mut lb);
     assert!(has_sent_feedback(&mut lb));

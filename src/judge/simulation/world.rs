@@ -67,7 +67,7 @@ enum Event {
     Deploy,
     Takeover,
     WatchTick,
-    /// A balancer receives an offer: the balancer's index, the offer's version, and whether the old program serves.
+    /// A balancer receives an offer: the balancer's index, the offer's version, and whether GETs are diverted.
     Offer(usize, u64, bool),
     Report(usize, TrafficReport),
 }
@@ -99,8 +99,8 @@ struct Balancer {
     inputs: PoolInputs,
     pools: Pools,
     queue: VecDeque<Request>,
-    /// The version of the newest offer that this balancer has from the deploying backend, and whether the old program
-    /// serves requests in that offer.
+    /// The version of the newest offer that this balancer has from the deploying backend, and whether that offer
+    /// diverts GETs to the old program.
     offer: Option<(u64, bool)>,
     /// The programs with a page check request in flight.
     asked: BTreeSet<usize>,
@@ -224,8 +224,8 @@ impl<'a> World<'a> {
                 self.advance_watch();
             }
             Event::WatchTick => self.advance_watch(),
-            Event::Offer(index, version, old_serves) => {
-                self.balancers[index].offer = self.balancers[index].offer.max(Some((version, old_serves)));
+            Event::Offer(index, version, diverts_gets) => {
+                self.balancers[index].offer = self.balancers[index].offer.max(Some((version, diverts_gets)));
                 self.compute_pools(index);
             }
             Event::Report(index, report) => {
@@ -251,11 +251,11 @@ impl<'a> World<'a> {
         };
 
         let mut members: Vec<Member> = (0..self.balancers.len()).map(|id| member(id, Role::Balancer, &[])).collect();
-        if let Some((_, old_serves)) = self.balancers[index].offer {
-            let apps = [(old_serves.into(), AppState::Ready), ((!old_serves).into(), AppState::Draining)];
-            let mut backend = member(11, Role::Backend, &apps);
+        if let Some((_, diverts_gets)) = self.balancers[index].offer {
+            let mut backend = member(11, Role::Backend, &[(0, AppState::Ready), (1, AppState::Draining)]);
             let deadline_seconds = self.scenario.deadline;
-            backend.deploys.watched.push(Takeover { old: self.app(1).port, new: self.app(0).port, deadline_seconds });
+            let takeover = Takeover { old: self.app(1).port, new: self.app(0).port, deadline_seconds, diverts_gets };
+            backend.deploys.watched.push(takeover);
             members.push(backend);
         } else {
             let running = usize::from(self.scenario.is_deploy)..self.programs.len();
@@ -277,7 +277,7 @@ impl<'a> World<'a> {
 
         let number = fastrand::u16(..stream.clients);
         let client = IpAddr::from([9, index as u8, (number >> 8) as u8, number as u8]);
-        let balancer = fastrand::usize(..self.balancers.len());
+        let balancer = if stream.has_one_balancer { 0 } else { fastrand::usize(..self.balancers.len()) };
 
         let line = stream.line.replace('N', &fastrand::u32(..).to_string());
         for line in [&*line, "GET /static/a", "GET /static/b", "GET /static/c"].iter().take(1 + stream.assets) {
@@ -305,7 +305,8 @@ impl<'a> World<'a> {
             let (method, path) = request.visit.line.split_once(' ').unwrap();
             let section = pool.ejection.has_splits().then(|| Section::of(method, path));
             let cookie = self.cookies.get(&request.client).copied();
-            let Some(choice) = pool.pick_for_request(request.client, cookie, section.as_ref(), &[]) else {
+            let Some(choice) = pool.pick_for_request(request.client, cookie, section.as_ref(), method == "GET", &[])
+            else {
                 return self.balancers[index].queue.push_front(request);
             };
 
@@ -320,6 +321,9 @@ impl<'a> World<'a> {
 
     fn attempt(&mut self, request: Request, lease: Lease, split: Option<SplitRequest>) {
         let program = program_at(lease.backend().address.port());
+        let is_at_old_program = self.balancers[request.balancer].offer.is_some() && program == 1;
+        assert!(!is_at_old_program || request.visit.is("GET"), "the old program gets {}", request.visit.line);
+
         self.record.used.entry(request.client).or_default().insert(program);
         let job = self.send(program, request.visit.clone(), Job::Visitor(request, lease, split), PATIENCE);
         self.after(LATE.as_secs_f64(), Event::Late(job));
@@ -489,7 +493,7 @@ impl<'a> World<'a> {
         if state != self.record.watch {
             for index in 0..self.balancers.len() {
                 let delay = 0.3 * fastrand::f64() + if fastrand::f64() < LOSS { 1.0 } else { 0.0 };
-                self.after(delay, Event::Offer(index, self.numbers, state == Some(WatchState::OldServes)));
+                self.after(delay, Event::Offer(index, self.numbers, state == Some(WatchState::OldServesGets)));
             }
         }
 

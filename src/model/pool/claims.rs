@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use super::destination::{CHOOSE_PORT, Refusal};
 use super::local_ports::LocalPorts;
 use super::{
-    AutoHttps, Database, Ejection, Pool, PoolInputs, Pools, PortRoutes, Refused, Route, known, ready_port, slow_start,
+    AutoHttps, Database, Ejection, Pool, PoolInputs, Pools, PortRoutes, ProgramPair, Refused, Route, known, ready_port,
+    slow_start,
 };
 use crate::app::{AppSettings, PolicyName, RuleTable, Transport};
 use crate::backend::{Backend, BackendHealth};
@@ -165,6 +166,8 @@ pub(super) struct RouteBuilder<'a> {
     last: &'a Pools,
     /// The routes of the previous computation of the pools, and those that this balancer has learned about since.
     known: BTreeMap<RouteKey, &'a Route>,
+    /// The old and new programs of the deploys that are being watched.
+    watched: &'a [ProgramPair],
     inputs: &'a PoolInputs,
     now: Instant,
     /// The distinct pools that each application had in the previous computation of the pools.
@@ -189,6 +192,7 @@ impl<'a> RouteBuilder<'a> {
         last: &'a Pools,
         known: BTreeMap<RouteKey, &'a Route>,
         claims: &BTreeMap<RouteKey, Claims>,
+        watched: &'a [ProgramPair],
         inputs: &'a PoolInputs,
         refused: Vec<Refused>,
         now: Instant,
@@ -209,6 +213,7 @@ impl<'a> RouteBuilder<'a> {
         Self {
             last,
             known,
+            watched,
             inputs,
             now,
             last_pools,
@@ -684,7 +689,12 @@ impl<'a> RouteBuilder<'a> {
             cookie_key.assign(serving.iter_mut().map(|ready| &mut ready.backend));
         }
 
-        let ejection = if is_last_resort { Ejection::default() } else { Ejection::apply(findings, policy, serving) };
+        let mut ejection =
+            if is_last_resort { Ejection::default() } else { Ejection::apply(findings, policy, serving) };
+
+        // Divert GETs even from a last resort: a new program whose requests hang often misses its health checks too.
+        ejection.divert(self.watched, serving);
+
         if policy == PolicyName::Nearest {
             self.mark_far(app, serving);
         }

@@ -1,11 +1,11 @@
-//! Applies the findings of outlier detection to a pool: ejects outliers, and assigns requests to splits (A/B tests that
-//! compare a suspected outlier with another backend).
+//! Applies the findings of outlier detection to a pool: ejects outliers, assigns requests to splits (A/B tests that
+//! compare a suspected outlier with another backend), and diverts GETs from a suspected new program to the old one.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use super::Pool;
 use super::claims::ReadyBackend;
+use super::{Pool, ProgramPair};
 use crate::app::PolicyName;
 use crate::backend::{Backend, Lease, Section};
 use crate::balance::Cookie;
@@ -20,6 +20,9 @@ pub struct Ejection {
     /// The running splits (A/B tests), each with the address of the suspected outlier that it tests. A split diverts
     /// some of that backend's requests to another backend, to compare their errors.
     splits: Vec<(SocketAddr, Arc<Split>)>,
+    /// The address of each new program whose GETs are diverted during a page check, with the old program that takes
+    /// them.
+    diversions: Vec<(SocketAddr, Arc<Backend>)>,
     /// Whether the pool's policy gives clients sticky sessions. Always `false` if the pool has neither outliers nor
     /// splits.
     is_sticky: bool,
@@ -59,7 +62,34 @@ impl Ejection {
         outliers.sort_by_key(|(outlier, backend)| (backend.priority, *outlier));
         let ejected: Vec<_> = outliers.into_iter().take(ejected_max).map(|(_, backend)| backend).collect();
         ready.retain(|ready| !ejected.iter().any(|backend| Arc::ptr_eq(backend, &ready.backend)));
-        Self { ejected, splits, is_sticky: policy.is_sticky() }
+        Self { ejected, splits, diversions: Vec::new(), is_sticky: policy.is_sticky() }
+    }
+
+    /// Records which of the `serving` backends are new programs in `watched` whose GETs must go to the old program.
+    pub(super) fn divert(&mut self, watched: &[ProgramPair], serving: &[ReadyBackend]) {
+        for ProgramPair { takeover, old, new } in watched {
+            let is_serving = || serving.iter().any(|ready| Arc::ptr_eq(&ready.backend.load, &new.load));
+            if takeover.diverts_gets && is_serving() {
+                self.diversions.push((new.address, Arc::clone(old)));
+            }
+        }
+    }
+
+    /// Whether a split or a diversion can move a request away from the backend that the policy chooses. The caller must
+    /// then use [`Pool::pick_for_request`].
+    #[inline]
+    #[must_use]
+    pub fn moves_requests(&self) -> bool {
+        self.has_splits() || !self.diversions.is_empty()
+    }
+
+    /// Returns the old programs that currently take the GETs of a new program.
+    pub fn old_programs(&self) -> impl Iterator<Item = &Arc<Backend>> {
+        self.diversions.iter().map(|(_, old)| old)
+    }
+
+    fn old_program_for(&self, new: &Backend) -> Option<&Arc<Backend>> {
+        self.diversions.iter().find(|(address, _)| *address == new.address).map(|(_, old)| old)
     }
 
     /// Whether the pool has a running split (an A/B test of a suspected outlier). The caller must then pass the
@@ -78,21 +108,28 @@ impl Ejection {
 impl Pool {
     /// Like [`Pool::pick`], but prefers the backend that `cookie` identifies. If that choice is a suspected outlier
     /// under an A/B test, and `section` (the request's method and first path segment) is given, the request may be
-    /// diverted to another backend for comparison.
+    /// sent to another backend for comparison.
     ///
     /// The normal choice is made first. So the test never gives the suspected backend more than its share of requests,
     /// and moves no client permanently.
+    ///
+    /// With `may_divert`, a request for a new program whose GETs are diverted goes to the old program, if that is
+    /// below its connection limit.
     pub fn pick_for_request(
         &self,
         client: IpAddr,
         cookie: Option<Cookie>,
         section: Option<&Section>,
+        may_divert: bool,
         tried: &[SocketAddr],
     ) -> Option<Choice> {
         let sticky = cookie.and_then(|cookie| self.backends.get(self.balancer.find_cookie(cookie)?));
         let usual =
             sticky.filter(|backend| !tried.contains(&backend.address)).or_else(|| self.choose(client, tried))?;
 
+        if may_divert && let Some(lease) = self.ejection.old_program_for(usual).and_then(Lease::within_limit) {
+            return Some(Choice { lease, sets_cookie: false, split: None });
+        }
         if let Some(choice) = section.and_then(|section| self.pick_in_split(usual, client, section)) {
             return Some(choice);
         }
@@ -111,15 +148,16 @@ impl Pool {
             return None;
         }
 
-        // While `scrimp restart --watch` runs an old and a new program side by side, compare those two. Otherwise
-        // prefer a backend that is neither under suspicion itself nor far away.
+        // Prefer a backend that is neither under suspicion itself nor far away.
         let peers = self.backends.iter().filter(|peer| peer.address != suspect.address);
-        let peer = || peers.min_by_key(|peer| (self.ejection.split_of(peer).is_some(), peer.is_far, fastrand::u32(..)));
         let reference =
-            suspect.load.other_program().or_else(|| peer().cloned()).filter(|reference| reference.has_room())?;
+            peers.min_by_key(|peer| (self.ejection.split_of(peer).is_some(), peer.is_far, fastrand::u32(..)))?;
+        if !reference.has_room() {
+            return None;
+        }
 
         let request = split.toss(section, self.ejection.is_sticky.then_some(client))?;
-        let lease = Lease::within_limit(if request.is_at_reference { &reference } else { suspect })?;
+        let lease = Lease::within_limit(if request.is_at_reference { reference } else { suspect })?;
         Some(Choice { lease, sets_cookie: false, split: Some(request) })
     }
 }

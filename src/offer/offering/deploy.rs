@@ -14,7 +14,7 @@ use scrimp_report::events::EventLog;
 use scrimp_report::{JoinReport, LocalAppReport, changes};
 use scrimp_sys::watch::Watched as _;
 
-use super::{AppKey, Apps, Offering, PROBE_TIMEOUT, Run, contains_app, target};
+use super::{Offering, PROBE_TIMEOUT, Run, contains_app, target};
 
 impl Offering {
     /// Asks the balancers to compare the old and the new program of each application in `watched`, so that a bad deploy
@@ -23,29 +23,18 @@ impl Offering {
         self.change_deploys(|deploys| deploys.watched = watched).await;
     }
 
-    /// Chooses which program gets the traffic while a deploy runs the old and the new one side by side: the old one if
-    /// `old_serves`, and otherwise the new one.
-    pub async fn let_old_serve(&self, old_serves: bool) {
-        if self.apps.get().old_serves != old_serves {
-            self.apps.send_modify(|own| own.old_serves = old_serves);
-            self.publish().await;
+    /// Tells the balancers whether to send GETs to the old program of the watched deploy: see
+    /// [`Takeover::diverts_gets`].
+    pub async fn divert_gets(&self, diverts: bool) {
+        let mut watched = self.deploys.get().watched;
+        if watched.iter().all(|takeover| takeover.diverts_gets == diverts) {
+            return;
         }
-    }
 
-    /// Returns the name and port of each application that must drain because of a deploy. Normally the old program
-    /// drains. While the traffic is temporarily back on a healthy old program, the new one drains instead.
-    pub(super) fn drained_ports(&self, apps: &Apps, reports: &[LocalAppReport]) -> Vec<AppKey> {
-        let watched = self.deploys.get().watched;
-        let side_to_drain = |LocalAppReport { app: old, state, .. }: &LocalAppReport| {
-            let old_serves = apps.old_serves && matches!(state, AppState::Ready | AppState::Busy);
-            let port = match watched.iter().find(|takeover| takeover.old == old.port) {
-                Some(takeover) if old_serves => takeover.new,
-                _ => old.port,
-            };
-            (old.name.clone(), port)
-        };
-
-        reports.iter().filter(|report| contains_app(&apps.old, &report.app)).map(side_to_drain).collect()
+        for takeover in &mut watched {
+            takeover.diverts_gets = diverts;
+        }
+        self.watch_traffic(watched).await;
     }
 
     /// Returns the latest results of the health checks, including those of applications that are not offered yet.

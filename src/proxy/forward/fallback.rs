@@ -3,8 +3,12 @@
 //!
 //! So visitors see no error of a bad release, and a page finds the assets of its own release. Only GET and HEAD without
 //! a body are repeated, and only once.
+//!
+//! No other request ever goes to the old program. That program may lack the route of a new form, and a POST that it has
+//! refused cannot be sent again.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use scrimp_model::backend::{Backend, Lease};
 use tokio::time::Instant;
@@ -47,11 +51,18 @@ impl Attempt<'_> {
 /// Returns `None` if there is no such deploy, or if the request may not be retried.
 #[cold]
 fn other_program(lease: &Lease, request: &Request) -> Option<Arc<Backend>> {
-    let may_repeat = !request.has_fallen_back
-        && request.is_get_or_head()
-        && request.is_safe_to_repeat()
-        && !request.length.has_body();
-    if may_repeat { lease.backend().load.other_program() } else { None }
+    if may_fall_back(request) { lease.backend().load.other_program() } else { None }
+}
+
+fn may_fall_back(request: &Request) -> bool {
+    !request.has_fallen_back && request.is_get_or_head() && request.is_safe_to_repeat() && !request.length.has_body()
+}
+
+/// Returns whether a request may go to the old program first, while a page check suspects the new one. The request must
+/// be able to fall back to the new program, in case the old one lacks its page. An event stream is excluded, because
+/// the drain of the old program would close it.
+pub(super) fn may_divert(request: &Request) -> bool {
+    may_fall_back(request) && !request.expects_stream()
 }
 
 /// Prepares to retry a failed request on the other program, while a deploy runs an old and a new program side by side.
@@ -68,7 +79,11 @@ pub(super) fn begin(
     if chosen.is_some() {
         // `chosen` is set only if the first program has sent a valid response, which was dropped for the retry. So
         // record that this program is alive.
-        lease.backend().load.record_success(now);
+        let load = &lease.backend().load;
+        load.record_success(now);
+        if failed.error == AttemptError::PageNotFound {
+            load.discarded_not_found.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     // Do not retry on the deploy's other program if the backend is suspected to be down. That suspicion concerns the

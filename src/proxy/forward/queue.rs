@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::forward::client::Client;
 use crate::forward::downstream::Downstream;
-use crate::forward::{challenge, route};
+use crate::forward::{challenge, fallback, route};
 use crate::http::request::Request;
 use crate::shared::Shared;
 
@@ -130,9 +130,11 @@ impl Hold {
             let now = Instant::now().into();
             let Some(pool) = route::current_pool(client, request) else { continue };
             let may_take = |backend: &Arc<Backend>| backend.has_room() && backend.load.may_connect(now);
+            let may_use_old_program = pool.ejection.old_programs().any(may_take) && fallback::may_divert(request);
+            let has_backend = || may_use_old_program || pool.all_backends().any(may_take);
             let is_behind =
                 rank == Rank::Second && limited_app.as_ref().is_some_and(|app| app.next_rank() == Rank::First);
-            if pool.is_in_maintenance() || (!is_behind && pool.all_backends().any(may_take)) {
+            if pool.is_in_maintenance() || (!is_behind && has_backend()) {
                 return HoldEnd::TryAgain;
             }
 

@@ -341,7 +341,7 @@ fn pick(
         return Ok(None);
     }
 
-    let lease = match route.pool.balancer.has_cookies() || route.pool.ejection.has_splits() {
+    let lease = match route.pool.balancer.has_cookies() || route.pool.ejection.moves_requests() {
         true => sticky::pick(&route.pool, request, tried),
         false => route.pool.pick(request.client, tried),
     };

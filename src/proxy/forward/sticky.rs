@@ -7,6 +7,7 @@ use scrimp_model::backend::{Backend, Lease, Section};
 use scrimp_model::balance::Cookie;
 use scrimp_model::pool::Pool;
 
+use crate::forward::fallback;
 use crate::http::request::Request;
 
 /// Picks a backend that is not in `tried`, if possible the one in the request's sticky-session cookie. Returns `None`
@@ -19,8 +20,9 @@ pub(super) fn pick(pool: &Pool, request: &mut Request, tried: &[SocketAddr]) -> 
     let cookie = request.header_values("cookie").find_map(|header| Cookie::find(header, &pool.app));
     let may_join_split = tried.is_empty() && pool.ejection.has_splits();
     let section = if may_join_split { section_of(request) } else { None };
+    let may_divert = tried.is_empty() && fallback::may_divert(request);
 
-    let choice = pool.pick_for_request(request.client, cookie, section.as_ref(), tried)?;
+    let choice = pool.pick_for_request(request.client, cookie, section.as_ref(), may_divert, tried)?;
     request.needs_cookie = choice.sets_cookie;
     request.split = choice.split.map(Box::new);
     Some(choice.lease)

@@ -19,23 +19,25 @@ pub async fn run(mut roster: watch::Receiver<Arc<Roster>>, events: Arc<EventLog>
     let mut known = KnownDeploys::default();
     loop {
         for (node, deploy) in known.update(&roster.get_and_update()) {
-            let details = match deploy.outcome {
-                DeployOutcome::Succeeded => match deploy.only_check {
-                    Some(check) => format!("the new program serves, {}", check.as_str()),
-                    None => "the new program serves".to_owned(),
-                },
-                DeployOutcome::RolledBack | DeployOutcome::Failed => match &deploy.reason {
-                    Some(reason) => reason.to_string(),
-                    None => format!("the log of {node} says why"),
-                },
-            };
-            log(node, deploy, &details, &events);
+            log(node, deploy, &describe(node, deploy), &events);
         }
 
         if !matches!(closed.run_until_cancelled(roster.changed()).await, Some(Ok(()))) {
             return;
         }
     }
+}
+
+/// Returns the details for the event of a deploy, as far as `node` has gossiped them.
+fn describe(node: &NodeName, deploy: &Deploy) -> String {
+    let details = deploy.details.as_ref();
+    if deploy.outcome != DeployOutcome::Succeeded {
+        return details.map_or_else(|| format!("the log of {node} says why"), ToString::to_string);
+    }
+
+    let check = deploy.only_check.map(|check| format!(", {}", check.as_str())).unwrap_or_default();
+    let summary = details.map(|summary| format!("; {summary}")).unwrap_or_default();
+    format!("the new program serves{check}{summary}")
 }
 
 /// Logs the outcome of a deploy on `node`, and adds one event for each of its applications.
@@ -95,7 +97,7 @@ mod tests {
 
         let news = [7, 7, 8, 8, 9].map(|number| {
             roster.members[1].deploys.last = Some(Deploy {
-                reason: None,
+                details: None,
                 number,
                 apps: Vec::new(),
                 outcome: DeployOutcome::Failed,

@@ -18,7 +18,7 @@ use std::time::Duration;
 use scrimp_config::{AppConfig, ProgramConfig};
 use scrimp_judge::deploy::{Watch, WatchState};
 use scrimp_model::app::{AppState, Transport};
-use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, DeployOutcome, OnlyCheck, TRIAL, Takeover};
+use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, DeployOutcome, FaultCounts, OnlyCheck, TRIAL, Takeover};
 use scrimp_model::name::{AppName, NodeName, Release};
 use scrimp_offer::feedback::COUNT_INTERVAL;
 use scrimp_offer::offering::{Baseline, Offering, SLOW_START_HINT};
@@ -88,6 +88,8 @@ struct Restart {
     /// The only check (health check or smoke test) that the new program has passed, if it got no requests during
     /// `--watch`. See [`Deploy::only_check`].
     only_check: Option<OnlyCheck>,
+    /// The summary of the requests during `--watch`, once the new program has passed. It is a single line.
+    watch_summary: Option<String>,
 }
 
 impl Restart {
@@ -144,13 +146,14 @@ impl Restart {
         format!("the new {} exited with {}", self.config.process.executable().display(), describe_status(status))
     }
 
-    /// Returns the message for a successful restart. If the new program got no requests during `--watch`, records in
-    /// `only_check` which check it has passed instead.
+    /// Returns the message for a successful restart, and records the result of `--watch` for the balancers' events. If
+    /// the new program got no requests, that includes which check it has passed instead.
     fn success(&mut self, pid: u32, watched: Option<WatchResult>, apps: &[AppConfig]) -> String {
         let has_passed_smoke_test = self.remarks.is_empty() && apps.iter().any(|app| app.app.smoke_test().is_some());
         let check = if has_passed_smoke_test { OnlyCheck::SmokeTest } else { OnlyCheck::HealthCheck };
         let saw_no_requests = watched.as_ref().is_some_and(|watched| !watched.has_requests);
         self.only_check = saw_no_requests.then_some(check);
+        self.watch_summary = watched.as_ref().map(|watched| watched.text.replace("\n ", ";"));
 
         let check = self.only_check.map(|check| format!(", {}", check.as_str())).unwrap_or_default();
         let notes = self.remarks.drain(..).chain(watched.map(|watched| watched.text));
@@ -257,6 +260,7 @@ impl ProgramSupervisor {
             release: None,
             remarks: Vec::new(),
             only_check: None,
+            watch_summary: None,
         };
 
         let old_pid = self.report.get().pid;
@@ -375,13 +379,14 @@ impl ProgramSupervisor {
             });
         }
 
+        let details = if has_failed { Some(result.text.clone()) } else { restart.watch_summary.clone() };
         let deploy = Deploy {
             number: 0,
             apps,
             outcome: result.outcome,
             release: restart.release.clone(),
             only_check: restart.only_check,
-            reason: has_failed.then(|| result.text.clone().into()),
+            details: details.map(Into::into),
         };
         self.shared.offering.end_deploy(deploy, restart.watches_traffic(), &result.text, &self.shared.events).await;
     }
@@ -513,7 +518,6 @@ impl ProgramSupervisor {
 
         // There was no rollback, so the new program stays even if it has failed. Stop comparing the responses, and
         // drain and stop the old program.
-        self.shared.offering.let_old_serve(false).await;
         self.shared.offering.keep_in_reserve(&[]).await;
         self.shared.offering.watch_traffic(Vec::new()).await;
         match self.previous.take() {
@@ -950,24 +954,24 @@ async fn watch_responses(
 
     loop {
         let state = watch.update(&offering.join_report().traffic, Instant::now().into_std());
-        let failed = watch.sum(|counts| counts.failed);
-        let late = watch.sum(|counts| counts.late);
+        let FaultCounts { failed, late, .. } = watch.faults();
         let requests = watch.requests();
         let elapsed = began.elapsed();
 
         let note = match state {
             WatchState::Kept(text) => {
-                return Ok(WatchResult { text, has_requests: requests > 0, has_incidents: failed + late > 0 });
+                return Ok(WatchResult { text, has_requests: requests > 0, has_incidents: failed > 0 || late > 0 });
             }
             WatchState::MustRollBack(reason) => return Err(reason),
-            WatchState::OldServes => "; a page is checked, and the old program serves if it can",
+            WatchState::OldServesGets => "; a page is checked, and the old program serves the GETs",
             WatchState::Watching if elapsed > length => "; waiting for the verdict on a page",
             WatchState::Watching => "",
         };
-        offering.let_old_serve(state == WatchState::OldServes).await;
+        offering.divert_gets(state == WatchState::OldServesGets).await;
 
         if elapsed >= next_progress {
-            let counts = format!("{failed} of {requests} requests failed, {late} were late");
+            let client_errors = watch.client_errors();
+            let counts = format!("{failed} of {requests} requests failed, {late} were late, {client_errors} got 4xx");
             show_progress(report, &format!("watched for {} s of {length:?}: {counts}{note}", elapsed.as_secs()));
             next_progress += progress_interval;
         }
@@ -981,7 +985,7 @@ fn takeovers(old_apps: &[AppConfig], new_apps: &[AppConfig], deadline: Duration)
     let deadline_seconds = deadline.as_secs().max(1).try_into().unwrap_or(u16::MAX);
     let takeover = |new: &AppConfig| {
         let old = old_apps.iter().find(|old| old.app.name == new.app.name)?;
-        Some(Takeover { old: old.app.port, new: new.app.port, deadline_seconds })
+        Some(Takeover { old: old.app.port, new: new.app.port, deadline_seconds, diverts_gets: false })
     };
 
     let is_public_http = |new: &&AppConfig| new.app.protocol.transport() == Transport::Http && !new.app.is_internal();

@@ -150,27 +150,6 @@ fn busy_site_takes_a_bad_release_back_and_repeats_no_post() {
 
 #[test]
 #[ignore = "interop: needs Node.js"]
-fn few_failed_posts_are_not_judged_and_many_take_a_release_back() {
-    let site = Site::new("");
-    let [machine] = shop(&site, [Framework::Express], "");
-    let deploy = |release, length, count| {
-        let mut posts = 0..count;
-        machine.install(release, "cart");
-        machine.watch(&site, length, || {
-            if posts.next().is_some() {
-                ask(&site, 1, "POST", "/cart");
-            }
-            thread::sleep(Duration::from_millis(50));
-        })
-    };
-    let (status, text) = deploy("r2", "50s", 2000);
-    assert!(status == 1 && text.contains("fails requests for POST /cart that the old one serves"), "{text}");
-    let (status, text) = deploy("r3", "6s", 4);
-    assert!(status == 0 && text.contains("not judged") && text.contains("POST /cart: "), "{text}");
-}
-
-#[test]
-#[ignore = "interop: needs Node.js"]
 fn release_that_lets_patient_visitors_wait_is_taken_back() {
     let site = Site::new("");
     let [machine] = shop(&site, [Framework::Express], "");

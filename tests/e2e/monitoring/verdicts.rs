@@ -10,7 +10,7 @@ use std::time::Duration;
 use support::tls::Authority;
 use support::{Origin, Running, Site, repository, require};
 
-use super::shop::{Framework, HOST, ask, assert_serves, shop};
+use super::shop::{Framework, HOST, Machine, ask, assert_serves, shop};
 
 const WHOLE_PAGE: &str = "200 with 3 of 3 images";
 
@@ -177,19 +177,84 @@ fn old_program_serves_a_removed_page_unless_it_is_broken() {
         assert_eq!(ask(&site, 1, "GET", "/cart").status(), status, "{old_fault}");
         machine.install("r1", "");
     });
-    assert!(status == 0 && text.contains("GET /cart: 0 failed, 0 late, 1 not found (404)"), "{text}");
+    let summary = "0 failed, 0 were late and 3 got 4xx. Only the old program served 1: such requests fail from now on";
+    let section = "GET /cart: 0 failed, 0 late, 1 served only by the old program";
+    assert!(status == 0 && text.contains(summary) && text.contains(section), "{text}");
+    wait_event(&site, &format!("{summary}; {section}"));
+}
+
+/// Waits until an event of the balancer contains `text`.
+fn wait_event(site: &Site, text: &str) {
+    site.lb.wait_json("/v1/events", text, |events| events.to_string().contains(text));
+}
+
+/// Watches the deploy of `r2` for 4 s, and calls `visit` once when it serves. Returns the status and the output.
+fn watch_one_visit(site: &Site, machine: &Machine, visit: impl FnOnce()) -> (i32, String) {
+    let mut visit = Some(visit);
+    machine.watch(site, "4s", || {
+        let Some(visit) = visit.take() else { return sleep(Duration::from_millis(50)) };
+        assert_serves(site, "r2");
+        visit();
+    })
+}
+
+/// Sends a customer's POST to the form that the old release `r1` lacks.
+#[track_caller]
+fn subscribe(site: &Site) {
+    let response = ask(site, 1, "POST", "/subscribe?name=ann");
+    assert_eq!((response.status(), response.text()), (200, "r2"));
 }
 
 #[test]
 #[ignore = "interop: needs Node.js"]
-fn release_that_fails_only_websockets_is_undone() {
+fn robot_at_a_new_form_loses_no_post_and_undoes_no_release() {
     let site = Site::new("");
     let [machine] = shop(&site, [Framework::Express], "");
-    machine.install("r2", "websocket");
-    let head = format!("GET /ws HTTP/1.1\r\nhost: {HOST}\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n");
-    let (status, text) = machine.watch(&site, "30s", || {
-        site.send_from([127, 0, 0, 1], &head).head().unwrap();
-        sleep(Duration::from_millis(50));
+    machine.install("r2", "");
+    let (status, text) = watch_one_visit(&site, &machine, || {
+        // Spread the requests over a second, so that the balancer has time to react to the first failures.
+        for _ in 0..40 {
+            ask(&site, 2, "POST", "/subscribe");
+            subscribe(&site);
+            sleep(Duration::from_millis(25));
+        }
     });
-    assert!(status == 1 && text.contains("fails requests for GET /ws"), "{text}");
+    assert!(status == 0 && text.contains("web was not judged") && text.contains("POST /subscribe: "), "{text}");
+    assert!(!machine.requests().iter().any(|line| line.starts_with("r1 POST ")));
+    assert_serves(&site, "r2");
+}
+
+#[test]
+#[ignore = "interop: needs Node.js"]
+fn page_check_moves_gets_to_the_old_program_but_no_post() {
+    let site = Site::new("");
+    let [machine] = shop(&site, [Framework::Express], "");
+    machine.install("r2", "cart");
+    let (status, text) = watch_one_visit(&site, &machine, || {
+        assert_eq!(ask(&site, 1, "GET", "/cart").text(), "r1");
+        assert_serves(&site, "r1");
+
+        subscribe(&site);
+        for method in ["PUT", "PATCH", "DELETE"] {
+            assert_eq!(ask(&site, 1, method, "/product").text(), "r2", "{method}");
+        }
+        assert_eq!(ask(&site, 1, "GET", "/subscribe?step=1").text(), "r2", "only the new program has this page");
+        assert_eq!(ask(&site, 1, "GET", "/product").text(), "r1", "the check is still running");
+        machine.install("r2", "");
+    });
+    assert!(status == 0 && text.contains("GET /cart: 1 failed, 0 late, 1 served only by the old program"), "{text}");
+    assert_serves(&site, "r2");
+}
+
+#[test]
+#[ignore = "interop: needs Node.js"]
+fn release_that_refuses_orders_is_not_called_faultless() {
+    let site = Site::new("");
+    let [machine] = shop(&site, [Framework::Express], "");
+    machine.install("r2", "csrf");
+    let order = || (0..7).for_each(|_| assert_eq!(ask(&site, 1, "POST", "/cart").status(), 403));
+    let (status, text) = watch_one_visit(&site, &machine, order);
+    let summary = "0 failed, 0 were late and 7 got 4xx";
+    assert!(status == 0 && text.contains("web was not judged") && text.contains(summary), "{text}");
+    wait_event(&site, summary);
 }

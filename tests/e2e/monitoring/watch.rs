@@ -90,7 +90,7 @@ fn failing(every: u64) -> String {
 }
 
 #[test]
-fn version_that_answers_500_is_taken_back_within_4_s() {
+fn version_that_answers_500_is_taken_back_within_12_s() {
     let site = ProgramSite::new(2);
     let (traffic, old) = (site.traffic(), site.pid());
     site.install(&format!("echo the database is gone; {}", failing(1)));
@@ -106,7 +106,8 @@ fn version_that_answers_500_is_taken_back_within_4_s() {
         "a request was lost: {account}"
     );
     let (first, last) = (failed.iter().map(|one| one.began).min(), failed.iter().map(|one| one.ended).max());
-    promise::time("the bad version served", last.unwrap() - first.unwrap(), Duration::from_secs(4));
+    // POSTs fail until the rollback, which takes the 8 rounds of a page check.
+    promise::time("the bad version served", last.unwrap() - first.unwrap(), Duration::from_secs(12));
     site.ask(0, 1, 200);
     site.wait_deploys(&["rolled-back"]);
     let events = site.balancers[0].json("/v1/events").to_string();

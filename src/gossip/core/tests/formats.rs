@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use foca::Codec as _;
 use scrimp_model::app::{App, AppState, Protocol, RawField};
+use scrimp_model::backend::Section;
 use scrimp_model::deploy::{
-    CheckState, Deploy, DeployOutcome, Deploys, OnlyCheck, Takeover, TakeoverTraffic, TrafficReport,
+    CheckState, Deploy, DeployOutcome, Deploys, FaultCounts, OnlyCheck, Takeover, TakeoverTraffic, TrafficReport,
 };
 use scrimp_model::document::{Topic, digest_of};
 use scrimp_model::member::{NodeId, Role};
@@ -55,9 +56,9 @@ fn record() -> Record {
         outcome: DeployOutcome::RolledBack,
         release: Some(parse("v3")),
         only_check: Some(OnlyCheck::HealthCheck),
-        reason: Some(String::from("it is slow").into()),
+        details: Some(String::from("it is slow").into()),
     };
-    let watched = vec![Takeover { old: parse("8080"), new: parse("8081"), deadline_seconds: 30 }];
+    let watched = vec![Takeover { old: parse("8080"), new: parse("8081"), deadline_seconds: 30, diverts_gets: true }];
 
     Record {
         version: 3,
@@ -83,9 +84,10 @@ fn feedback() -> OfferFeedback {
         port: parse("8081"),
         sequence: 1,
         requests: 2,
-        score: -3,
+        client_errors: 3,
+        total: FaultCounts { failed: 4, served_by_old: 5, late: 6 },
         check: CheckState::Avoided,
-        sections: Vec::new(),
+        sections: vec![(Section::of("GET", "/cart"), FaultCounts { failed: 1, served_by_old: 2, late: 3 })],
     };
     OfferFeedback {
         problems: vec![

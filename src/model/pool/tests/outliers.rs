@@ -61,7 +61,7 @@ fn split_takes_half_of_one_section_and_spares_backups_and_a_broken_reference() {
         split.open(&Section::of("POST", "/cart/1"), 0, None);
         let pool = pool_with(&nodes, Findings { splits: [(key(1), split)].into(), ..Findings::default() });
 
-        let pick = |_| pool.pick_for_request(client(), None, Some(&Section::of("POST", path)), &[])?.split;
+        let pick = |_| pool.pick_for_request(client(), None, Some(&Section::of("POST", path)), false, &[])?.split;
         let moved = (0..400).filter_map(pick).filter(|request| request.is_at_reference);
         moved.map(|request| request.finish(reference_fails)).fold(0, |count, ()| count + 1)
     };
