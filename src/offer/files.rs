@@ -66,6 +66,22 @@ impl FileServers {
         *self = next;
     }
 
+    /// Starts servers for `apps` at new addresses, alongside the running ones.
+    ///
+    /// # Errors
+    /// If a port cannot be opened. No server starts in that case.
+    pub fn add(&mut self, apps: &[AppConfig]) -> Result<(), String> {
+        self.servers.extend(Self::default().next(apps)?.servers);
+        Ok(())
+    }
+
+    /// Takes out the servers of `apps`. They stop when the result is dropped.
+    #[must_use]
+    pub fn remove(&mut self, apps: &[AppConfig]) -> Self {
+        let servers = apps.iter().filter_map(address).filter_map(|address| self.servers.remove_entry(&address));
+        Self { servers: servers.collect() }
+    }
+
     /// Duplicates the listening sockets, to pass them to the new process in an upgrade.
     ///
     /// # Errors

@@ -431,9 +431,9 @@ impl Offering {
     /// Replaces running applications with those in `to` during a deploy, and returns the replaced ones, which begin to
     /// drain. It replaces those with a name that is in `to`, and all applications of `program` with port `auto`. Unlike
     /// [`Offering::switch`], which only changes ports, this can change settings, and add or remove applications.
-    pub async fn exchange(&self, program: &ProgramName, to: &[AppConfig]) -> Vec<AppConfig> {
+    pub async fn exchange(&self, program: Option<&ProgramName>, to: &[AppConfig]) -> Vec<AppConfig> {
         let is_replaced = |old: &mut AppConfig| {
-            let has_auto_port_of_program = old.has_auto_port && old.program.as_ref() == Some(program);
+            let has_auto_port_of_program = old.has_auto_port && program.is_some() && old.program.as_ref() == program;
             has_auto_port_of_program || to.iter().any(|new| new.app.name == old.app.name)
         };
 
@@ -554,7 +554,13 @@ impl Offering {
                 location.as_ref().is_some_and(|at| at.is_local_only || (verifies_user && at.user.is_some()));
 
             let program_release = apps.runs.get(&app.port).and_then(|run| run.release.clone());
-            let release = program_release.or_else(|| file_releases.get(&app.name).cloned());
+            // A replaced file server keeps serving its own release, although its application has a new one.
+            let replaced = apps.old.iter().find(|old| old.app.name == app.name && old.app.port == app.port);
+            let file_release = match replaced {
+                Some(old) => old.files.as_ref().and_then(|files| files.release.clone()),
+                None => file_releases.get(&app.name).cloned(),
+            };
+            let release = program_release.or(file_release);
             let stays_drained = persistent.of(&app.name).is_some();
             let promotion = if app.is_internal() { apps.promotions.get(&app.name).copied() } else { None };
 

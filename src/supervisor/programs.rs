@@ -20,7 +20,7 @@ use scrimp_report::requests::{BackendError, BackendRequest};
 use scrimp_report::{ProgramReport, ProgramsReport};
 use scrimp_sys::watch::Watched as _;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 
 use crate::process::{CommandError, Launcher, kill_orphans};
@@ -155,6 +155,12 @@ impl Programs {
     #[must_use]
     pub fn configs(&self) -> Vec<ProgramConfig> {
         self.handles.iter().filter(|handle| handle.is_active()).map(|handle| handle.config.get()).collect()
+    }
+
+    /// Returns the lock that is held while an old and a new version of an application run at the same time.
+    #[must_use]
+    pub fn restart_lock(&self) -> Arc<Mutex<()>> {
+        Arc::clone(&self.shared.restart_lock)
     }
 
     /// Returns the launcher, the helper process that starts the programs, if it is running.

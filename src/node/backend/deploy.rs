@@ -10,6 +10,7 @@
 //! backend takes that step by itself if the command dies. Only a deploy reads a candidate, so a restart or a reload
 //! cannot apply an unfinished one.
 
+mod files;
 mod proof;
 
 use std::collections::BTreeMap;
@@ -185,7 +186,7 @@ impl Backend {
         }
         lines.extend(self.test_pages(reference, &self.apps_of_programs(&site.name, &new), *limit).await?);
 
-        self.offer_settings_of_files(reference, &site.name, &new, *limit).await?;
+        self.replace_files(&site.name, &new, &reference.baseline, *limit).await?;
 
         // Drain the removed applications whose program scrimp does not run. The others are drained when their program
         // stops.

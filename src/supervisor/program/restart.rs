@@ -530,7 +530,7 @@ impl ProgramSupervisor {
     /// Offers `apps` in place of the program's current applications. Returns the replaced ones, which now drain.
     async fn switch(&self, apps: &[AppConfig], restart: &Restart) -> Vec<AppConfig> {
         if restart.is_deploy() {
-            self.shared.offering.exchange(&self.name(), apps).await
+            self.shared.offering.exchange(Some(&self.name()), apps).await
         } else {
             self.shared.offering.switch(apps).await
         }

@@ -17,7 +17,7 @@ use super::{Backend, Deployment};
 pub(super) struct Reference {
     pub(super) smoke: Arc<SmokeRun>,
     /// How the balancers have served the old version.
-    baseline: Baseline,
+    pub(super) baseline: Baseline,
 }
 
 impl Backend {
@@ -71,36 +71,6 @@ impl Backend {
         of_site(&new.apps, site).filter(|app| app.program.is_some()).map(current).collect()
     }
 
-    /// Offers the new settings of the site's static files while the old files are still served, and waits until the
-    /// balancers have loaded them. Only these settings may protect the new files.
-    pub(super) async fn offer_settings_of_files(
-        &mut self,
-        reference: &Reference,
-        site: &SiteName,
-        new: &Config,
-        limit: Duration,
-    ) -> Result<(), String> {
-        let mut apps = self.offering.apps();
-        let mut changed = Vec::new();
-        for next in of_site(&new.apps, site).filter(|next| next.files.is_some()) {
-            let is_predecessor = |old: &&mut AppConfig| old.files.is_some() && old.app.name == next.app.name;
-            let Some(running) = apps.iter_mut().find(is_predecessor) else { continue };
-
-            let app = App { port: running.app.port, ..next.app.clone() };
-            if app != running.app {
-                changed.push(app.name.clone());
-                running.app = app;
-            }
-        }
-        if changed.is_empty() {
-            return Ok(());
-        }
-
-        let offering = self.offering.clone();
-        offering.replace_apps(apps, Vec::new()).await;
-        self.supervise(offering.confirm(&changed, &reference.baseline, limit)).await?
-    }
-
     /// Waits until the balancers serve the applications that differ from `old_apps`.
     pub(super) async fn confirm_changes(
         &mut self,
@@ -125,6 +95,6 @@ pub(super) fn of_site<'a>(apps: &'a [AppConfig], site: &'a SiteName) -> impl Ite
     apps.iter().filter(move |app| app.site.as_ref() == Some(site))
 }
 
-fn names<'a>(apps: impl Iterator<Item = &'a AppConfig>) -> Vec<AppName> {
+pub(super) fn names<'a>(apps: impl Iterator<Item = &'a AppConfig>) -> Vec<AppName> {
     apps.map(|app| app.app.name.clone()).collect()
 }
