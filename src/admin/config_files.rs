@@ -13,8 +13,7 @@ use scrimp_sys::paths;
 const REASON_CHARS_MAX: usize = 600;
 
 /// Returns the content of a file, or `None` if it is not a regular file or cannot be read.
-#[must_use]
-pub fn read_regular(path: &Path) -> Option<Vec<u8>> {
+fn read_regular(path: &Path) -> Option<Vec<u8>> {
     if !fs::metadata(path).ok()?.is_file() {
         return None;
     }

@@ -30,7 +30,7 @@ use std::time::SystemTime;
 
 pub use address::{AdminAddr, AdminAddrError};
 pub use bind::AdminError;
-pub use config_files::{read_regular, same_except_programs};
+pub use config_files::same_except_programs;
 pub use history::History;
 pub use invitations::InvitationRequest;
 use parking_lot::Mutex;
@@ -155,7 +155,7 @@ pub struct Sources {
     pub reload: mpsc::Sender<ReloadReply>,
     /// Receives requests to drain the applications of this machine and to restart their program.
     pub backend: Option<mpsc::Sender<BackendRequest>>,
-    /// Receives requests to run one step of a deploy: prepare, apply or finish. `None` on a balancer.
+    /// Receives requests to run one step of a deploy.
     pub deploys: Option<mpsc::Sender<scrimp_report::requests::DeployRequest>>,
     /// Receives requests for invitations, if this node is a balancer.
     pub invitations: Option<mpsc::Sender<InvitationRequest>>,

@@ -461,7 +461,7 @@ impl Timing {
 /// [`Timing`]. The request body is read only to enforce its size limit.
 async fn deploy(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Response {
     let Some(requests) = &shared.sources.deploys else {
-        return failure(StatusCode::UNPROCESSABLE_ENTITY, "this node is a balancer, and only a backend runs sites");
+        return failure(StatusCode::UNPROCESSABLE_ENTITY, "this node takes no deploys");
     };
 
     let query = query.as_deref();
@@ -473,7 +473,7 @@ async fn deploy(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Res
         return failure(StatusCode::BAD_REQUEST, "site is not the name of a site");
     };
     let Some(step) = DeployStep::ALL.into_iter().find(|step| parameter(query, "step") == Some(step.as_str())) else {
-        return failure(StatusCode::BAD_REQUEST, "step is not prepare, apply or finish");
+        return failure(StatusCode::BAD_REQUEST, "step is not prepare, apply, finish or rollback");
     };
 
     // Ignore a failed send, which means that the node is shutting down. It drops `reply`, so `replied` fails below and

@@ -132,7 +132,10 @@ fn command(subcommand: &[&str], candidate: Option<&SiteName>, program: &ProgramN
 fn become_command(args: &args::Run) -> Result<(), ExitReason> {
     let candidate = args.candidate.as_ref().map(|site| SiteFile::read(site, SiteFile::candidate_path(site)));
     let candidate = candidate.transpose().map_err(ExitReason::Invalid)?;
-    let programs = setup::load(&args::Common::default(), candidate.as_ref(), Purpose::Inspect)?.programs;
+    let programs = match &candidate {
+        Some(site) => setup::load_site_alone(site).programs,
+        None => setup::load(&args::Common::default(), None, Purpose::Inspect)?.programs,
+    };
 
     let Some(program) = programs.iter().find(|program| program.name == args.program) else {
         let names: Vec<&str> = programs.iter().map(|program| program.name.as_str()).collect();

@@ -73,6 +73,21 @@ pub(super) fn load(flags: &args::Common, site: Option<&SiteFile>, purpose: Purpo
     scrimp_config::load(&Sources { site, read_seed, ..Sources::new(flags, &|_| None) }, purpose)
 }
 
+/// Like [`load`], for a command that changes only `site`: see [`scrimp_config::load_for_site`].
+pub(super) fn load_for_site(
+    site: Option<&SiteFile>,
+    purpose: Purpose,
+) -> Result<(Config, Option<ConfigErrors>), ConfigErrors> {
+    let flags = args::Common::default();
+    scrimp_config::load_for_site(&Sources { site, read_seed, ..Sources::new(&flags, &|_| None) }, purpose)
+}
+
+/// Reads `site` as if this machine had no other file.
+pub(super) fn load_site_alone(site: &SiteFile) -> Config {
+    let flags = args::Common::default();
+    scrimp_config::load_site_alone(&Sources { site: Some(site), ..Sources::new(&flags, &|_| None) })
+}
+
 /// Returns the client for this machine's node with a role.
 pub(super) fn client(role: Role) -> Client {
     Client::new(scrimp_config::admin_socket(role), None)

@@ -11,14 +11,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use files::SiteFiles;
-use scrimp_config::{Config, ETC, ProgramConfig, Purpose, SiteFile, args};
+use scrimp_config::{Config, ConfigErrors, ETC, Purpose, SiteFile, args, check_default_user};
 use scrimp_model::member::Role;
 use scrimp_model::name::SiteName;
 use scrimp_offer::DRAIN_TIMEOUT;
 use scrimp_report::log;
 use scrimp_report::requests::{DeployStep, UNCHANGED};
 use scrimp_supervisor::process;
-use scrimp_sys::users::PROGRAM_USER;
 
 use super::client::{Client, ClientError};
 use super::drain::{self, Signals};
@@ -83,7 +82,7 @@ pub(super) async fn add(args: &args::Add) -> Result<(), ExitReason> {
     let name = begin(&args.name)?;
     let files = SiteFiles::lock(&name)?;
 
-    let old = setup::load(&args::Common::default(), None, Purpose::Inspect)?;
+    let (old, _) = setup::load_for_site(None, Purpose::Inspect)?;
     let site =
         program::site(Some(&name), &args.site, old.role.unwrap_or(Role::Backend))?.context("the site is empty")?;
     if files.installed().is_some_and(|installed| installed.text != site.text) {
@@ -125,6 +124,16 @@ fn say(text: &str) {
     let _ = write_out(text);
 }
 
+/// A change that has passed the checks of the files on disk.
+struct Checked {
+    /// The configuration on disk, with the site's new version.
+    new: Config,
+    /// The nodes (balancer, backend) that this machine must run for the site.
+    setup: Setup,
+    /// The errors that the other files have without the site.
+    other_errors: Option<ConfigErrors>,
+}
+
 /// The nodes that run on this machine.
 struct RunningNodes {
     balancer: Option<Client>,
@@ -138,13 +147,13 @@ impl Change<'_> {
         let mut signals = Signals::without_hangup()?;
 
         files.write_candidate(&self.site, self.variables.as_deref())?;
-        let (new, setup) = self.check()?;
-        let RunningNodes { balancer, backend } = self.nodes(&new, &setup).await?;
+        let checked = self.check()?;
+        let RunningNodes { balancer, backend } = self.nodes(&checked).await?;
         let old = SiteFile { text: files.installed_text(), ..self.site.clone() };
 
         let mut migration = "The command after -- has not run.";
         let applied = tokio::select! {
-            applied = self.apply(backend.as_ref(), &new, &files, &mut migration) => applied,
+            applied = self.apply(backend.as_ref(), &checked.new, &files, &mut migration) => applied,
             _ = signals.next() => {
                 files.release_candidate();
                 Err(anyhow!("interrupted").into())
@@ -159,12 +168,13 @@ impl Change<'_> {
             Err(rejection) => return Err(rejection),
         };
 
-        // Send `Finish` even after an error. It makes the backend run the site's saved configuration, which rolls back
-        // a change that was not saved.
-        let finished = self.step(backend.as_ref(), DeployStep::Finish).await;
+        // Saving can fail after it has replaced the site's file. The backend must then run that file too.
+        let is_saved = saved.is_ok() || files.installed_text() != old.text;
+        let last_step = if is_saved { DeployStep::Finish } else { DeployStep::RollBack };
+        let finished = self.step(backend.as_ref(), last_step).await;
         let incomplete = || format!("{name} is saved, but may not be in use: run this command again");
         let result = saved.map_err(|error| match &finished {
-            _ if files.installed_text() != old.text => anyhow!("{error:#}\n{}.{migration}", incomplete()),
+            _ if is_saved => anyhow!("{error:#}\n{}.{migration}", incomplete()),
             Ok(report) if report.is_empty() => anyhow!("{error:#}\n{name} is as it was before.{migration}"),
             Ok(report) => anyhow!("{error:#}\n{report}\n{name} is as it was before.{migration}"),
             Err(rollback) => anyhow!(
@@ -179,9 +189,9 @@ impl Change<'_> {
 
         if let Some(balancer) = balancer {
             if backend.is_some() || result == UNCHANGED {
-                balancer.post("/v1/reload").await.with_context(incomplete)?;
+                update_balancer(&balancer, name).await.with_context(incomplete)?;
             } else {
-                reload_or_restore(&balancer, &files, &old).await?;
+                update_or_restore(&balancer, &files, &old).await?;
             }
         }
 
@@ -197,16 +207,17 @@ impl Change<'_> {
         files.save(&self.site, self.variables.as_deref())
     }
 
-    /// Runs all checks that need no running node. Returns the new configuration, and which nodes (balancer, backend)
-    /// this machine must run for it.
-    fn check(&self) -> Result<(Config, Setup), ExitReason> {
-        let flags = args::Common::default();
+    /// Runs all checks that need no running node. They use the files on disk, so that the saved site cannot make the
+    /// next start fail. The nodes then check the site against the configuration that they run.
+    fn check(&self) -> Result<Checked, ExitReason> {
         let site = &self.site;
-        let load = |purpose| setup::load(&flags, Some(site), purpose);
-        let role = load(Purpose::Inspect)?.role.unwrap_or(Role::Backend);
-        let new = load(Purpose::Check(Some(role)))?;
+        let load = |purpose| setup::load_for_site(Some(site), purpose);
+        let (inspected, _) = load(Purpose::Inspect)?;
+        let role = inspected.role.unwrap_or(Role::Backend);
+        let (new, other_errors) = load(Purpose::Check(Some(role)))?;
 
-        let mut nodes = Setup::new(role, &new);
+        let alone = setup::load_site_alone(site);
+        let mut nodes = Setup::new(role, &alone);
 
         // Deploying a release directory always needs a backend node on this machine, because only a backend can test
         // the release before the change is saved.
@@ -215,11 +226,12 @@ impl Change<'_> {
         }
 
         for role in &nodes.roles {
-            let mut config = load(Purpose::Check(Some(*role)))?;
+            let (mut config, _) = load(Purpose::Check(Some(*role)))?;
 
-            // Check that this role's systemd service can read all configured files. Skip the site's own configuration
-            // file, because the nodes read a copy of it.
-            config.files.retain(|file| *file != site.path);
+            // Check that this role's systemd service can read the main file and the files that the site refers to. Skip
+            // the site's own configuration file, because the nodes read a copy of it.
+            let referred_to = alone.files.iter().filter(|file| **file != site.path).cloned();
+            config.files = setup::main_file().into_iter().chain(referred_to).collect();
             if let Some(message) = Unit::of(*role).and_then(|unit| unit.inaccessible_files(&config, *role)) {
                 return Err(ExitReason::Invalid(message));
             }
@@ -227,7 +239,7 @@ impl Change<'_> {
 
         self.check_served_files(&new)?;
         self.check_programs(&new)?;
-        Ok((new, nodes))
+        Ok(Checked { new, setup: nodes, other_errors })
     }
 
     /// Fails if an application serves the directory of the release or one above it, which would publish `scrimp.toml`.
@@ -258,20 +270,8 @@ impl Change<'_> {
             ));
         }
 
-        let has_default_user =
-            |program: &ProgramConfig| program.process.user.as_deref().is_none_or(|user| user == PROGRAM_USER);
+        check_default_user(&site.name, new).map_err(invalid)?;
         for program in programs {
-            let sharing = new.programs.iter().find(|other| other.site != program.site && has_default_user(other));
-            if has_default_user(program)
-                && let Some(other) = sharing
-            {
-                return Err(invalid(format_args!(
-                    "{} has the default user already, and programs of one user can read each other's variables: run \
-                     `useradd --system --user-group --create-home {1}`, and add --user {1}, or user = \"{1}\"",
-                    other.name, site.name
-                )));
-            }
-
             let checked = process::check(&program.process, services::program_variables());
             checked.map_err(|error| invalid(format_args!("program {}: {error}", program.name)))?;
         }
@@ -280,13 +280,27 @@ impl Change<'_> {
     }
 
     /// Returns the nodes that run on this machine. Starts the backend first if the site needs it.
-    async fn nodes(&self, new: &Config, setup: &Setup) -> Result<RunningNodes, ExitReason> {
+    async fn nodes(&self, Checked { new, setup, other_errors }: &Checked) -> Result<RunningNodes, ExitReason> {
         let balancer = node_client(new, Role::Balancer).await?;
         let balancer = balancer.is_running().await.then_some(balancer);
 
         let backend = node_client(new, Role::Backend).await?;
-        let needs_backend = setup.roles.contains(&Role::Backend) && !self.site.text.is_empty();
-        if needs_backend && !backend.is_running().await {
+        let has_backend = backend.is_running().await;
+        let must_start_backend = !has_backend && setup.roles.contains(&Role::Backend) && !self.site.text.is_empty();
+
+        // Errors in other files do not concern a running node. But no node can start with them, and they may hide the
+        // admin address of one that runs.
+        if let Some(errors) = other_errors {
+            let has_found_node = has_backend || balancer.is_some();
+            if must_start_backend || !has_found_node {
+                return Err(errors.clone().into());
+            }
+            log::print_error(format_args!(
+                "warning: scrimp cannot start again until you correct other files:\n{errors}"
+            ));
+        }
+
+        if must_start_backend {
             services::start_backend(&backend).await?;
             log::print_error(format!("Started the service scrimp-backend. {}", ports::to_open(setup)).trim_end());
         }
@@ -373,17 +387,27 @@ async fn node_client(config: &Config, role: Role) -> Result<Client, ExitReason> 
     }
 }
 
-/// Reloads the balancer after a site was saved on a machine that runs no backend, and restores the `old` site file if
-/// that fails. Unlike a backend, a balancer cannot try a change before it is saved, so this reload is its first test.
-async fn reload_or_restore(balancer: &Client, files: &SiteFiles, old: &SiteFile) -> Result<(), ExitReason> {
-    match balancer.post("/v1/reload").await {
+/// Makes the balancer apply the saved file of the site `name`. Returns its message.
+async fn update_balancer(balancer: &Client, name: &SiteName) -> Result<String, ClientError> {
+    let path = format!("/v1/deploy?site={name}&step={}", DeployStep::Finish.as_str());
+    balancer.post(&path).await
+}
+
+/// Updates the balancer after a site was saved on a machine that runs no backend, and restores the `old` site file if
+/// that fails. Unlike a backend, a balancer cannot try a change before it is saved, so this is its first test.
+async fn update_or_restore(balancer: &Client, files: &SiteFiles, old: &SiteFile) -> Result<(), ExitReason> {
+    match update_balancer(balancer, &old.name).await {
         Ok(report) => {
             say(&report);
             Ok(())
         }
         Err(error) => {
             files.save(old, None)?;
-            let _ = balancer.post("/v1/reload").await;
+
+            // A balancer that refuses a site stays unchanged. After a timeout, it may have applied the site.
+            if !matches!(error, ClientError::Refused { .. }) {
+                let _ = update_balancer(balancer, &old.name).await;
+            }
             Err(anyhow!("{error}\n{} is as it was before.", old.name).into())
         }
     }

@@ -27,6 +27,7 @@ pub(super) use spec::{BOOLEAN_KEYS, INTEGER_KEYS, spec_table};
 
 use super::error::{ErrorCollector, SourcePosition};
 use super::section::Section;
+use super::texts::TextReader;
 use super::tree::{Node, Value, quote};
 use super::value;
 
@@ -95,7 +96,7 @@ impl AppConfig {
 pub(super) type PositionedApp = (SourcePosition, AppConfig);
 
 /// Reads the table of one application. Returns `None` if it has errors, which are recorded.
-pub(super) fn read(mut section: Section<'_>) -> Option<PositionedApp> {
+pub(super) fn read<'n>(mut section: Section<'n>, reader: &'n TextReader) -> Option<PositionedApp> {
     // Read all keys before the first early return, so that the user gets the errors of all of them at once. `require`
     // and `take_or` record an error and return `None`.
     let name = section.require("name", "for example name = \"web\"", value::parse::<AppName>);
@@ -128,7 +129,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<PositionedApp> {
     let program = section.take_or("program", None, |node| value::parse(node).map(Some));
     let weight = section.take_or("weight", Weight::default(), weight);
     let files = files::read(&mut section);
-    let mut rule_reader = RuleReader::default();
+    let mut rule_reader = RuleReader::new(reader);
     let settings = read_settings(&mut section, &mut rule_reader, protocol);
 
     let is_http = protocol.is_none_or(|protocol| protocol.transport() == Transport::Http);
@@ -281,10 +282,10 @@ pub(super) enum AppOrEngine {
 }
 
 /// Reads one `[[app]]`. Returns `None` if it has errors, which are recorded.
-pub(super) fn read_app_or_engine(mut section: Section<'_>) -> Option<AppOrEngine> {
+pub(super) fn read_app_or_engine(mut section: Section<'_>, reader: &TextReader) -> Option<AppOrEngine> {
     let is_engine = !section.has("name") && section.starts_with("backends", "docker:");
     if !is_engine {
-        return read(section).map(|app| AppOrEngine::App(Box::new(app)));
+        return read(section, reader).map(|app| AppOrEngine::App(Box::new(app)));
     }
 
     let engine = section.take("backends", value::parse::<Engine>);
@@ -300,7 +301,8 @@ pub(super) fn read_app_or_engine(mut section: Section<'_>) -> Option<AppOrEngine
 pub fn container_app(spec: &str) -> Result<AppConfig, String> {
     let config_errors = ErrorCollector::default();
     let position = SourcePosition::flag(format!("scrimp.app={}", quote(spec)));
-    let app = spec_table(&position, spec, &config_errors).and_then(|table| read(Section::new(table, &config_errors)));
+    let table = spec_table(&position, spec, &config_errors);
+    let app = table.and_then(|table| read(Section::new(table, &config_errors), &TextReader::default()));
 
     match config_errors.into_result(app) {
         Ok(Some((_, app))) if app.files.is_some() => {

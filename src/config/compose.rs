@@ -13,6 +13,7 @@ use scrimp_model::shared_settings::SharedSetting;
 
 use super::error::{ConfigErrors, ErrorCollector, SourcePosition};
 use super::section::Section;
+use super::texts::TextReader;
 use super::tree::{self, Entry, Node, Value};
 use super::{AppConfig, ProcessConfig, SiteFile, app, args, shared, uses};
 
@@ -146,11 +147,11 @@ pub fn compose_site(
 fn read_as_written(table: Node, config_errors: &ErrorCollector) -> Option<app::PositionedApp> {
     let mut text = String::new();
     write_keys(&mut text, "rule", &table);
-    let given = app::read(Section::new(table, config_errors))?;
+    let given = app::read(Section::new(table, config_errors), &TextReader::default())?;
 
     if config_errors.is_empty() {
         let written = tree::parse(&Path::new("the new file").into(), &text, config_errors).root_or_empty();
-        app::read(Section::new(written, config_errors))?;
+        app::read(Section::new(written, config_errors), &TextReader::default())?;
     }
     Some(given)
 }

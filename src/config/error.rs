@@ -155,15 +155,16 @@ impl ErrorCollector {
         self.0.borrow().is_empty()
     }
 
-    /// Returns `value` if there were no errors, and the errors otherwise.
-    pub(super) fn into_result<T>(self, value: T) -> Result<T, ConfigErrors> {
+    /// Returns the errors, sorted and without duplicates.
+    pub(super) fn into_sorted(self) -> Vec<ConfigError> {
         let mut config_errors = self.0.into_inner();
-        if config_errors.is_empty() {
-            return Ok(value);
-        }
-
         config_errors.sort();
         config_errors.dedup();
-        Err(ConfigErrors(config_errors))
+        config_errors
+    }
+
+    /// Returns `value` if there were no errors, and the errors otherwise.
+    pub(super) fn into_result<T>(self, value: T) -> Result<T, ConfigErrors> {
+        if self.is_empty() { Ok(value) } else { Err(ConfigErrors(self.into_sorted())) }
     }
 }

@@ -10,7 +10,7 @@
 //! `args` defines the command line, and `source` finds the files. `tree` parses TOML and JSON, `section` and `value`
 //! read tables and values from that tree, and `error` collects the errors. `admin`, `app`, `cluster`, `https`, `lb`,
 //! `log` and `node` read one section each. `key` reads key files, and `compose` writes the file for `scrimp init` and
-//! `scrimp join`.
+//! `scrimp join`. `texts` keeps what was read, so that a node can read one file again without the others.
 
 mod admin;
 mod alerts;
@@ -34,6 +34,7 @@ mod shared;
 mod site;
 mod source;
 mod state;
+mod texts;
 mod tree;
 mod uses;
 mod value;
@@ -54,7 +55,7 @@ pub use lb::{LbConfig, Mode};
 pub use log::LogConfig;
 pub use node::{GOSSIP_PORT, NodeConfig, RestartPolicy, host_name};
 pub use program::{PROGRAMS_MAX, ProcessConfig, ProgramConfig, ProgramSyntax, WrittenProcess};
-pub use reload::{check_deploy, check_moves, check_permissions, check_reload, restart_needed};
+pub use reload::{check_default_user, check_deploy, check_moves, check_permissions, check_reload, restart_needed};
 pub use scrimp_external_discovery::Engine;
 use scrimp_model::member::Role;
 use scrimp_model::tunnel::Use;
@@ -64,6 +65,8 @@ pub use shared::not_copied;
 use site::Site;
 pub use site::{CANDIDATES, SITES_D, SiteFile, VariableFiles};
 use source::specs_from_flag_or_env;
+use texts::TextReader;
+pub use texts::{Reread, Texts};
 
 /// The directory of the default configuration files.
 pub const ETC: &str = "/etc/scrimp";
@@ -98,6 +101,8 @@ pub struct Config {
     pub state: StateDirectory,
     /// The files that were read.
     pub files: Vec<PathBuf>,
+    /// The contents of these files when they were read.
+    pub texts: Texts,
 }
 
 /// The purpose for which a configuration is read. Some checks depend on it.
@@ -163,6 +168,12 @@ impl<'a> Sources<'a> {
         let path = (self.env)("SCRIMP_CONFIG").filter(|path| !path.trim().is_empty())?;
         Some((SourcePosition::variable("SCRIMP_CONFIG"), path.into()))
     }
+
+    /// Finds the configuration files, and returns a reader that reads all of them from disk.
+    fn reader(&self, config_errors: &ErrorCollector) -> TextReader {
+        let named = self.config_path().map(|(_, path)| path);
+        TextReader::from_disk(source::locate(named.as_deref(), self.etc, config_errors))
+    }
 }
 
 /// Reads a configuration.
@@ -171,16 +182,89 @@ impl<'a> Sources<'a> {
 /// If the configuration has errors. The error lists all of them.
 pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErrors> {
     let config_errors = ErrorCollector::default();
+    let config = read(sources, purpose, &sources.reader(&config_errors), None, &config_errors);
+    config_errors.into_result(config)
+}
+
+/// Reads the configuration of a node with `role`. `scope` selects the files that are read from disk.
+///
+/// # Errors
+/// If these files have errors, or conflict with the texts that the node runs.
+pub fn reread(sources: &Sources<'_>, role: Role, scope: Reread<'_>) -> Result<Config, ConfigErrors> {
+    let purpose = Purpose::Run(role);
+    let (running, site, candidate) = match scope {
+        Reread::All => return load(sources, purpose),
+        Reread::File { running, site } => (running, site, None),
+        Reread::Candidate { running, site } => (running, Some(&site.name), Some(site)),
+    };
+
+    let config_errors = ErrorCollector::default();
+    let sources = Sources { site: candidate, ..*sources };
+    let reader = TextReader::of_one_file(&running.texts, site);
+    let kept_settings = site.is_some().then_some(running);
+    let mut config = read(&sources, purpose, &reader, kept_settings, &config_errors);
+
+    // Keep the programs of the other files as they are. `scrimp restart` may have given one newer settings than its
+    // kept text has.
+    for program in config.programs.iter_mut().filter(|program| program.site.as_ref() != site) {
+        if let Some(kept) = running.programs.iter().find(|kept| kept.name == program.name) {
+            program.clone_from(kept);
+        }
+    }
+    config_errors.into_result(config)
+}
+
+/// Reads a configuration for a command that changes only [`Sources::site`]. Also returns the errors that the files have
+/// without that site, if there are any. Defaults replace the settings that these errors concern.
+///
+/// # Errors
+/// If the site has errors, or conflicts with another file.
+pub fn load_for_site(sources: &Sources<'_>, purpose: Purpose) -> Result<(Config, Option<ConfigErrors>), ConfigErrors> {
+    let read_with = |site: Option<&SiteFile>| {
+        let config_errors = ErrorCollector::default();
+        let sources = Sources { site, ..*sources };
+        let config = read(&sources, purpose, &sources.reader(&config_errors), None, &config_errors);
+        (config, config_errors.into_sorted())
+    };
+
+    let (config, all_errors) = read_with(sources.site);
+    if all_errors.is_empty() {
+        return Ok((config, None));
+    }
+
+    let deleted = sources.site.map(|site| SiteFile { text: String::new(), ..site.clone() });
+    let (_, errors_without_site) = read_with(deleted.as_ref());
+    let (others, own): (Vec<_>, Vec<_>) = all_errors.into_iter().partition(|error| errors_without_site.contains(error));
+    if own.is_empty() { Ok((config, Some(ConfigErrors(others)))) } else { Err(ConfigErrors(own)) }
+}
+
+/// Reads [`Sources::site`] as if the machine had no other file, to find out what that site needs. Ignores all errors.
+#[must_use]
+pub fn load_site_alone(sources: &Sources<'_>) -> Config {
+    read(sources, Purpose::Inspect, &TextReader::without_files(sources.etc), None, &ErrorCollector::default())
+}
+
+/// Reads a configuration through `reader`, and records its errors.
+///
+/// With `kept_settings`, only the applications, the programs and the `[[use]]` tables are new. The other sections are
+/// copied from there, because reading them again would also read the keys and tokens that they refer to.
+fn read(
+    sources: &Sources<'_>,
+    purpose: Purpose,
+    reader: &TextReader,
+    kept_settings: Option<&Config>,
+    config_errors: &ErrorCollector,
+) -> Config {
     let env = sources.env;
     let is_full_check = purpose != Purpose::Inspect;
 
-    let config_path = sources.config_path();
-    let files = source::locate(config_path.as_ref().map(|(_, path)| path.as_path()), sources.etc, &config_errors);
-    let parsed = source::parse_file(files.main.as_deref(), config_path.map(|(position, _)| position), &config_errors);
-    let mut sites = site::read_all(&files, sources, &config_errors);
+    let files = &reader.files;
+    let named_at = sources.config_path().map(|(position, _)| position);
+    let parsed = source::parse_file(reader, files.main.as_deref(), named_at, config_errors);
+    let mut sites = site::read_all(reader, sources, config_errors);
     // A syntax error hides the settings of its file. They must not be reported as missing then.
     let is_fully_parsed = parsed.is_fully_parsed && sites.iter().all(|site| site.is_fully_parsed);
-    let mut root = Section::new(parsed.root_or_empty(), &config_errors);
+    let mut root = Section::new(parsed.root_or_empty(), config_errors);
 
     // Look at the top-level keys now, because reading a table removes it from `root`.
     let has_lb = root.has("lb");
@@ -191,9 +275,9 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     let has_apps =
         has_tables("use") || has_tables("app") || takes_sites || !specs_from_flag_or_env(sources.apps, env).is_empty();
 
-    let (mut apps, engine) = read_apps(sources, take_tables("app", &mut root, &mut sites), &config_errors);
+    let (mut apps, engine) = read_apps(sources, take_tables("app", &mut root, &mut sites), reader, config_errors);
     let uses = uses::read(take_tables("use", &mut root, &mut sites), &apps);
-    let program_tables = program::read(&mut root, &mut sites, sources, &config_errors);
+    let program_tables = program::read(&mut root, &mut sites, sources, config_errors);
     for site in &mut sites {
         site.root.finish_keys();
     }
@@ -211,9 +295,68 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     let has_program = sources.has_program || !program_tables.is_empty() || !is_fully_parsed;
     let sources = &Sources { has_program, ..*sources };
 
+    let mut config = match kept_settings {
+        Some(kept) => {
+            // Check `[node]` anyway, because its key `restart` cannot be combined with the programs of a site.
+            node::read(root.section("node"), sources, role, &program_tables);
+            kept.clone()
+        }
+        None => {
+            let facts = FileFacts { role, is_fully_parsed, programs: &program_tables, texts: reader.texts() };
+            read_settings(root, sources, purpose, facts, config_errors)
+        }
+    };
+    if purpose != Purpose::Run(Role::Balancer) && has_lb && !config.cluster.keys.is_empty() {
+        program_tables.require_users(config_errors);
+    }
+
+    // Ignore applications with the setting `backends` (service discovery) when checking that a backend node has
+    // something to offer. Only balancers use such applications.
+    let has_only_lists =
+        engine.is_none() && uses.is_empty() && !apps.is_empty() && apps.iter().all(|(_, app)| !app.backends.is_empty());
+    let has_work = (has_apps && !has_only_lists) || program_tables.has_named() || takes_sites;
+    if is_backend && is_full_check && is_fully_parsed && !has_work {
+        let hint = "use --app NAME:PORT, or [[app]] with name and port in the configuration file";
+        let message = format!("a backend without applications has nothing to offer: {hint}");
+        config_errors.add(SourcePosition::nowhere(), message);
+    }
+
+    app::check_auto_ports(&apps, !is_backend || sources.has_program, config_errors);
+    app::check_conflicts(&apps, config_errors);
+    config.programs = program_tables.assign(&mut apps, &sites, config_errors);
+    config.files = files_read(files.main.clone(), &sites, &apps);
+    config.texts = reader.texts();
+
+    // On a backend, drop the applications with the setting `backends` (service discovery): only balancers use them.
+    let is_used = |app: &AppConfig| !is_backend || app.backends.is_empty();
+    let apps = apps.into_iter().map(|(_, app)| app).filter(is_used).collect();
+    Config { apps, uses, engine, ..config }
+}
+
+/// The results of reading the applications and programs, on which the other sections depend.
+struct FileFacts<'a> {
+    role: Option<Role>,
+    /// Whether no file has a syntax error.
+    is_fully_parsed: bool,
+    programs: &'a program::ProgramTables,
+    texts: Texts,
+}
+
+/// Reads the sections that only the main file can have, such as `[cluster]` and `[lb]`. The result has no applications
+/// and no programs.
+fn read_settings(
+    mut root: Section<'_>,
+    sources: &Sources<'_>,
+    purpose: Purpose,
+    FileFacts { role, is_fully_parsed, programs, texts }: FileFacts<'_>,
+    config_errors: &ErrorCollector,
+) -> Config {
+    let env = sources.env;
+    let is_full_check = purpose != Purpose::Inspect;
+
     let node_section = root.section("node");
     let advertise_position = node_section.position("advertise");
-    let (mut node, has_valid_addresses) = node::read(node_section, sources, role, &program_tables);
+    let (mut node, has_valid_addresses) = node::read(node_section, sources, role, programs);
 
     let keys_for = match purpose {
         Purpose::Inspect => KeysFor::None,
@@ -227,42 +370,31 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
 
     // If a backend's configuration file also has an `[lb]` section, a balancer runs on the same machine. Use that
     // balancer as the default seed.
-    if purpose == Purpose::Run(Role::Backend) && has_lb && node.is_default_bind && cluster.seeds.is_empty() {
+    if purpose == Purpose::Run(Role::Backend) && root.has("lb") && node.is_default_bind && cluster.seeds.is_empty() {
         cluster.seeds.push(format!("127.0.0.1:{GOSSIP_PORT}"));
-    }
-    if purpose != Purpose::Run(Role::Balancer) && has_lb && !cluster.keys.is_empty() {
-        program_tables.require_users(&config_errors);
     }
 
     let admin = admin::read(root.section("admin"), sources.flags, env, role, is_full_check);
-    let lb = LbConfig::read(root.section("lb"), is_full_check && !is_backend);
-    check_not_floating(&node, &lb, advertise_position, &config_errors);
+    let lb = LbConfig::read(root.section("lb"), is_full_check && role != Some(Role::Backend));
+    check_not_floating(&node, &lb, advertise_position, config_errors);
     let log = log::read(root.section("log"), sources.flags, env);
     root.finish();
 
-    // Ignore applications with the setting `backends` (service discovery) when checking that a backend node has
-    // something to offer. Only balancers use such applications.
-    let has_only_lists =
-        engine.is_none() && uses.is_empty() && !apps.is_empty() && apps.iter().all(|(_, app)| !app.backends.is_empty());
-    let has_work = (has_apps && !has_only_lists) || program_tables.has_named() || takes_sites;
-    if is_backend && is_full_check && is_fully_parsed && !has_work {
-        let hint = "use --app NAME:PORT, or [[app]] with name and port in the configuration file";
-        let message = format!("a backend without applications has nothing to offer: {hint}");
-        config_errors.add(SourcePosition::nowhere(), message);
+    Config {
+        state: state::choose(&cluster.name, role, &node.name, env),
+        role,
+        node,
+        cluster,
+        admin,
+        lb,
+        log,
+        texts,
+        apps: Vec::new(),
+        programs: Vec::new(),
+        uses: Vec::new(),
+        engine: None,
+        files: Vec::new(),
     }
-
-    app::check_auto_ports(&apps, !is_backend || sources.has_program, &config_errors);
-    app::check_conflicts(&apps, &config_errors);
-    let programs = program_tables.assign(&mut apps, &sites, &config_errors);
-    let files = files_read(files.main, &sites, &apps);
-
-    // On a backend, drop the applications with the setting `backends` (service discovery): only balancers use them.
-    let is_used = |app: &AppConfig| !is_backend || app.backends.is_empty();
-    let apps = apps.into_iter().map(|(_, app)| app).filter(is_used).collect();
-    let state = state::choose(&cluster.name, role, &node.name, env);
-
-    let config = Config { role, node, cluster, admin, lb, apps, programs, uses, engine, log, state, files };
-    config_errors.into_result(config)
 }
 
 /// Records an error at `position` if the node advertises the floating address of the failover as its own address.
@@ -311,11 +443,10 @@ pub fn processes(sources: &Sources<'_>) -> Result<Vec<WrittenProcess>, ConfigErr
 
 fn read_processes(sources: &Sources<'_>) -> Result<Vec<WrittenProcess>, ConfigErrors> {
     let config_errors = ErrorCollector::default();
-    let files =
-        source::locate(sources.config_path().as_ref().map(|(_, path)| path.as_path()), sources.etc, &config_errors);
-    let mut root =
-        Section::new(source::parse_file(files.main.as_deref(), None, &config_errors).root_or_empty(), &config_errors);
-    let mut sites = site::read_all(&files, sources, &config_errors);
+    let reader = sources.reader(&config_errors);
+    let parsed = source::parse_file(&reader, reader.files.main.as_deref(), None, &config_errors);
+    let mut root = Section::new(parsed.root_or_empty(), &config_errors);
+    let mut sites = site::read_all(&reader, sources, &config_errors);
 
     let processes = program::read(&mut root, &mut sites, sources, &config_errors).into_processes();
     if processes.is_empty() { config_errors.into_result(processes) } else { Ok(processes) }
@@ -331,10 +462,11 @@ pub fn admin(sources: &Sources<'_>) -> Result<AdminConfig, ConfigErrors> {
     let other_errors = ErrorCollector::default();
 
     let config_path = sources.config_path();
-    let files = source::locate(config_path.as_ref().map(|(_, path)| path.as_path()), sources.etc, &other_errors);
+    let reader = sources.reader(&other_errors);
+    let main = reader.files.main.as_deref();
     let is_unreadable_default =
-        config_path.is_none() && files.main.as_deref().is_some_and(|file| scrimp_sys::paths::open(file).is_err());
-    let parsed = source::parse_file(files.main.as_deref(), config_path.map(|(position, _)| position), &other_errors);
+        config_path.is_none() && main.is_some_and(|file| scrimp_sys::paths::open(file).is_err());
+    let parsed = source::parse_file(&reader, main, config_path.map(|(position, _)| position), &other_errors);
     let is_file_broken = parsed.is_empty() && !is_unreadable_default;
 
     let mut root = Section::new(parsed.root, &other_errors);
@@ -352,9 +484,9 @@ pub fn alerts(sources: &Sources<'_>) -> Result<scrimp_alert::Settings, ConfigErr
     let config_errors = ErrorCollector::default();
     let other_errors = ErrorCollector::default();
 
-    let files =
-        source::locate(sources.config_path().as_ref().map(|(_, path)| path.as_path()), sources.etc, &other_errors);
-    let mut root = Section::new(source::parse_file(files.main.as_deref(), None, &other_errors).root, &other_errors);
+    let reader = sources.reader(&other_errors);
+    let parsed = source::parse_file(&reader, reader.files.main.as_deref(), None, &other_errors);
+    let mut root = Section::new(parsed.root, &other_errors);
 
     let settings = alerts::read(root.section("lb").section("alerts").with_collector(&config_errors), true);
     config_errors.into_result(settings)
@@ -393,9 +525,11 @@ fn take_tables<'n>(key: &'static str, root: &mut Section<'n>, sites: &mut [Site<
 fn read_apps(
     sources: &Sources<'_>,
     tables: Vec<Section<'_>>,
+    reader: &TextReader,
     config_errors: &ErrorCollector,
 ) -> (Vec<app::PositionedApp>, Option<Engine>) {
-    let mut entries: Vec<AppOrEngine> = tables.into_iter().filter_map(app::read_app_or_engine).collect();
+    let mut entries: Vec<AppOrEngine> =
+        tables.into_iter().filter_map(|table| app::read_app_or_engine(table, reader)).collect();
 
     let specs = specs_from_flag_or_env(sources.apps, sources.env);
     if !specs.is_empty() {
@@ -405,7 +539,7 @@ fn read_apps(
             }
 
             let table = app::spec_table(position, spec, config_errors)?;
-            let app = app::read(Section::new(table, config_errors))?;
+            let app = app::read(Section::new(table, config_errors), reader)?;
             Some(AppOrEngine::App(Box::new(app)))
         };
         entries = specs.iter().filter_map(read_spec).collect();

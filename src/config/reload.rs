@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use scrimp_model::member::Role;
 use scrimp_model::name::{AppName, ProgramName, SiteName};
 use scrimp_model::tunnel::{USES_MAX, Use};
+use scrimp_sys::users::PROGRAM_USER;
 
 use crate::{AppConfig, Config, LbConfig, ProgramConfig, ProgramSyntax};
 
@@ -105,22 +106,12 @@ pub fn check_moves(
     Ok(())
 }
 
-/// Checks that a deploy of `site` can lead from the running `programs`, `apps` and `uses` to `new` without an outage.
+/// Checks that a deploy of `site` can lead from the running `apps` and `uses` to `new` without an outage.
 ///
 /// # Errors
 /// The first obstacle, with the fix.
-pub fn check_deploy(
-    site: &SiteName,
-    programs: &[ProgramConfig],
-    apps: &[AppConfig],
-    uses: &[Use],
-    new: &Config,
-) -> Result<(), String> {
-    let is_lost =
-        |old: &&ProgramConfig| old.site.as_ref() != Some(site) && new.programs.iter().all(|new| new.name != old.name);
-    if let Some(lost) = programs.iter().find(is_lost) {
-        return Err(format!("the files no longer have the program {}: run `scrimp reload` first", lost.name));
-    }
+pub fn check_deploy(site: &SiteName, apps: &[AppConfig], uses: &[Use], new: &Config) -> Result<(), String> {
+    check_default_user(site, new)?;
 
     let hint = format!("keep that, or run `scrimp delete {site}` first");
     for AppConfig { app, program, .. } in &new.apps {
@@ -164,7 +155,37 @@ pub fn check_deploy(
     Ok(())
 }
 
+/// Checks that the programs of `site` do not share the default user with a program of another file.
+///
+/// # Errors
+/// The other program, with the fix.
+pub fn check_default_user(site: &SiteName, config: &Config) -> Result<(), String> {
+    let has_default_user =
+        |program: &&ProgramConfig| program.process.user.as_deref().is_none_or(|user| user == PROGRAM_USER);
+    let (own, others): (Vec<_>, Vec<_>) =
+        config.programs.iter().filter(has_default_user).partition(|program| program.site.as_ref() == Some(site));
+
+    match others.first() {
+        Some(other) if !own.is_empty() => Err(format!(
+            "{} has the default user already, and programs of one user can read each other's variables: run \
+             `useradd --system --user-group --create-home {site}`, and add --user {site}, or user = \"{site}\"",
+            other.name
+        )),
+        _ => Ok(()),
+    }
+}
+
 impl Config {
+    /// Adopts the applications, the programs and the `[[use]]` tables of `new`, and the texts that they come from.
+    pub fn adopt_sites(&mut self, new: &Self) {
+        self.apps.clone_from(&new.apps);
+        self.programs.clone_from(&new.programs);
+        self.uses.clone_from(&new.uses);
+        self.engine.clone_from(&new.engine);
+        self.files.clone_from(&new.files);
+        self.texts.clone_from(&new.texts);
+    }
+
     /// Lets a `[program]` without `name` keep the name under which it is `running`. Such a program is named after its
     /// first application, so renaming that application would otherwise stop the program and start another one.
     pub fn keep_program_name(&mut self, running: &[ProgramConfig]) {

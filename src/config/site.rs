@@ -13,7 +13,8 @@ use scrimp_model::name::{AppName, Release, SiteName};
 use super::compose::quote;
 use super::error::{ErrorCollector, SourcePosition};
 use super::section::Section;
-use super::source::{self, Files};
+use super::source;
+use super::texts::TextReader;
 use super::tree::{self, Node, Parsed, Value};
 use super::{ETC, Sources, value};
 
@@ -134,15 +135,21 @@ impl Site<'_> {
 }
 
 /// Reads the sites in `sites.d`, sorted by name. [`Sources::site`] replaces the saved site with the same name.
-pub(super) fn read_all<'n>(files: &Files, sources: &Sources<'_>, config_errors: &'n ErrorCollector) -> Vec<Site<'n>> {
+pub(super) fn read_all<'n>(
+    reader: &TextReader,
+    sources: &Sources<'_>,
+    config_errors: &'n ErrorCollector,
+) -> Vec<Site<'n>> {
+    let files = &reader.files;
     let directory = files.directory.join(SITES_D);
     let mut sites = Vec::new();
 
-    for path in source::list_directory(&directory, config_errors) {
+    let paths = reader.site_paths.clone().unwrap_or_else(|| list_files(&files.directory, config_errors));
+    for path in paths {
         match name_of(&path) {
             Ok(name) if sources.site.is_some_and(|new| new.name == name) => {}
             Ok(name) => {
-                let parsed = source::parse_file(Some(&path), None, config_errors);
+                let parsed = source::parse_file(reader, Some(&path), None, config_errors);
                 sites.push(open(name, path, parsed, &directory, config_errors));
             }
             Err(error) => config_errors.add(SourcePosition::file(&path.into()), error.to_string()),
@@ -159,18 +166,23 @@ pub(super) fn read_all<'n>(files: &Files, sources: &Sources<'_>, config_errors: 
         sites.push(open(new.name.clone(), new.path.clone(), new.parse(config_errors), &directory, config_errors));
     }
 
+    sites.sort_by(|one, other| one.name.cmp(&other.name));
+    sites
+}
+
+/// Lists the files of the sites. `etc` is the directory of the main file.
+fn list_files(etc: &Path, config_errors: &ErrorCollector) -> Vec<PathBuf> {
     // Report files in the directories that earlier versions used. Ignoring them would silently drop sites, or the
     // settings that protect them.
     for (old, table) in [("apps.d", "[[app]]"), ("programs.d", "[[program]]")] {
-        let first_file = std::fs::read_dir(files.directory.join(old)).ok().and_then(|entries| entries.flatten().next());
+        let first_file = std::fs::read_dir(etc.join(old)).ok().and_then(|entries| entries.flatten().next());
         if let Some(file) = first_file {
             let message = format!("{old} is no longer read: move this to {SITES_D}/NAME.toml, below a line {table}");
             config_errors.add(SourcePosition::file(&file.path().into()), message);
         }
     }
 
-    sites.sort_by(|one, other| one.name.cmp(&other.name));
-    sites
+    source::list_directory(&etc.join(SITES_D), config_errors)
 }
 
 fn name_of(path: &Path) -> io::Result<SiteName> {

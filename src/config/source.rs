@@ -4,9 +4,12 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use scrimp_model::name::SiteName;
 use scrimp_sys::paths;
 
+use super::SITES_D;
 use super::error::{ErrorCollector, SourcePosition};
+use super::texts::TextReader;
 use super::tree::{self, Node, Parsed, quote};
 
 /// Maximum size of a configuration file, enough for about 10,000 applications.
@@ -64,11 +67,22 @@ pub(super) fn specs_from_flag_or_env(flags: &[String], env: Environment<'_>) -> 
 }
 
 /// The configuration files to read.
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Files {
     /// The main file, if there is one.
     pub(super) main: Option<PathBuf>,
     /// The directory of the main file, in which `sites.d` is looked up.
     pub(super) directory: PathBuf,
+}
+
+impl Files {
+    /// Returns the path of a site's file, or of the main file for `None`. The result is `None` without a main file.
+    pub(super) fn path_of(&self, site: Option<&SiteName>) -> Option<PathBuf> {
+        match site {
+            Some(site) => Some(self.directory.join(SITES_D).join(format!("{site}.toml"))),
+            None => self.main.clone(),
+        }
+    }
 }
 
 /// Chooses the files to read. The main file is `named` if that is given, or else `scrimp.toml` or `scrimp.json` in
@@ -79,9 +93,8 @@ pub(super) fn locate(named: Option<&Path>, etc: &Path, config_errors: &ErrorColl
         return Files { main: Some(file.to_owned()), directory: directory.to_owned() };
     }
 
-    // A file that cannot be accessed counts as existing, so that reading it reports the error.
-    let exists = |file: &PathBuf| !matches!(file.metadata(), Err(error) if error.kind() == ErrorKind::NotFound);
-    let mut found = ["scrimp.toml", "scrimp.json"].map(|name| etc.join(name)).into_iter().filter(exists);
+    let mut found =
+        ["scrimp.toml", "scrimp.json"].map(|name| etc.join(name)).into_iter().filter(|file| may_exist(file));
     let main = found.next();
 
     if let Some(second) = found.next() {
@@ -95,15 +108,25 @@ pub(super) fn locate(named: Option<&Path>, etc: &Path, config_errors: &ErrorColl
     Files { main, directory: etc.to_owned() }
 }
 
+/// Returns whether a file exists. One that cannot be accessed counts as existing, so that reading it reports the error.
+pub(super) fn may_exist(file: &Path) -> bool {
+    !matches!(file.metadata(), Err(error) if error.kind() == ErrorKind::NotFound)
+}
+
 /// Reads and parses a file. If it cannot be read, records an error at `named` (the flag or variable that specifies the
 /// file), or else at the file itself. Without a file, returns an empty tree.
-pub(super) fn parse_file(path: Option<&Path>, named: Option<SourcePosition>, config_errors: &ErrorCollector) -> Parsed {
+pub(super) fn parse_file(
+    reader: &TextReader,
+    path: Option<&Path>,
+    named: Option<SourcePosition>,
+    config_errors: &ErrorCollector,
+) -> Parsed {
     let Some(path) = path else {
         return Parsed { root: Node::empty(SourcePosition::nowhere()), is_fully_parsed: true };
     };
 
     let file = Arc::from(path);
-    match read_text(path) {
+    match reader.read(Some(path), path, read_text) {
         Ok(text) => tree::parse(&file, &text, config_errors),
         Err(error) => {
             let position = SourcePosition::file(&file);

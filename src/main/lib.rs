@@ -12,10 +12,10 @@ use clap::Parser as _;
 use clap::error::{ContextKind, ContextValue};
 use scrimp_cli::demo;
 use scrimp_config::args::{Cli, Command, EXIT_CONFIG};
-use scrimp_config::{Config, ConfigErrors, Purpose, Sources, args};
+use scrimp_config::{Config, ConfigErrors, Reread, Sources, args};
 use scrimp_model::member::Role;
 use scrimp_model::redact;
-use scrimp_node::ReadWithSite;
+use scrimp_node::ReadConfig;
 use scrimp_report::log;
 use scrimp_supervisor::process::{self, CommandError};
 
@@ -98,15 +98,15 @@ async fn run(command: Command) -> ExitCode {
 }
 
 async fn balancer(args: args::Balancer) -> ExitCode {
-    let load = move || {
-        scrimp_config::load(&Sources { apps: &args.apps, ..sources(&args.common) }, Purpose::Run(Role::Balancer))
-    };
-    let config = match load().map_err(wrong_config).and_then(start_log) {
+    let load: ReadConfig = Arc::new(move |scope| {
+        scrimp_config::reread(&Sources { apps: &args.apps, ..sources(&args.common) }, Role::Balancer, scope)
+    });
+    let config = match load(Reread::All).map_err(wrong_config).and_then(start_log) {
         Ok(config) => config,
         Err(status) => return status,
     };
 
-    match scrimp_node::run_balancer(config, Arc::new(load)).await {
+    match scrimp_node::run_balancer(config, load).await {
         // An invalid template or certificate is a configuration error, so exit with the status for an invalid
         // configuration.
         Err(error) if error.is::<scrimp_generate::Error>() || error.is::<scrimp_proxy::tls::TlsError>() => {
@@ -117,11 +117,9 @@ async fn balancer(args: args::Balancer) -> ExitCode {
 }
 
 async fn backend(args: args::Backend) -> ExitCode {
-    let load: ReadWithSite = Arc::new(move |site| {
-        scrimp_config::load(&Sources { site, ..backend_sources(&args) }, Purpose::Run(Role::Backend))
-    });
+    let load: ReadConfig = Arc::new(move |scope| scrimp_config::reread(&backend_sources(&args), Role::Backend, scope));
     let start = || {
-        let config = load(None).map_err(wrong_config)?;
+        let config = load(Reread::All).map_err(wrong_config)?;
 
         // Prepare before any thread starts: capabilities are dropped per thread, so an earlier thread would keep them.
         let launcher = scrimp_node::prepare_backend(&config).map_err(|error| cannot_start(&error))?;

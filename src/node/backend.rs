@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use deploy::Deployment;
-use scrimp_admin::{ReloadReply, read_regular, same_except_programs};
-use scrimp_config::{AppConfig, Config, ConfigErrors, Engine, ProgramSyntax, SiteFile, check_permissions};
+use scrimp_admin::{ReloadReply, same_except_programs};
+use scrimp_config::{AppConfig, Config, Engine, ProgramSyntax, Reread, check_permissions};
 use scrimp_failover::probes::witness::Witness;
 use scrimp_model::app::AppState;
 use scrimp_model::member::Role;
@@ -22,7 +22,7 @@ use scrimp_offer::{DRAIN_TIMEOUT, containers, feedback, offering};
 use scrimp_report::requests::DeployRequest;
 use scrimp_report::{ConfigReport, ListReport, changes};
 use scrimp_supervisor::process::{CommandError, Launcher};
-use scrimp_supervisor::program::Shared;
+use scrimp_supervisor::program::{ReadProgram, Shared};
 use scrimp_supervisor::programs::{ProgramEvent, Programs};
 use scrimp_sys::inherited;
 use scrimp_sys::watch::SendIfNew as _;
@@ -33,7 +33,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info};
 
-use super::reload::{Refusal, read_again};
+use super::reload::{Refusal, comparable_texts, read_again};
 use super::upgrade::check::{CHECK_TIMEOUT, Offered};
 use super::upgrade::{self, Executable, FINISH_TIMEOUT, OldNode, Successor, has_service_manager, sockets};
 use super::{Node, NodeEvent, ReadConfig, notify_systemd};
@@ -47,9 +47,6 @@ const STOP_MARGIN: Duration = Duration::from_secs(15);
 
 /// How long the new process of an upgrade waits for its first list of containers.
 const CONTAINERS_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Reads the configuration again. During a deploy, the argument is the new site file, which replaces the saved one.
-pub type ReadWithSite = Arc<dyn Fn(Option<&SiteFile>) -> Result<Config, ConfigErrors> + Send + Sync>;
 
 /// Starts the launcher if it is needed now, and drops the capabilities of this process. See
 /// [`Launcher::separate_privileges`].
@@ -73,7 +70,7 @@ pub fn prepare(config: &Config) -> Result<Option<Arc<Launcher>>, CommandError> {
 ///
 /// # Errors
 /// If it cannot start, or if one of its background tasks has failed.
-pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read: ReadWithSite) -> anyhow::Result<u8> {
+pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read: ReadConfig) -> anyhow::Result<u8> {
     let executable = Executable::current();
     let (deploys, mut deploy_requests) = mpsc::channel(offering::REQUESTS_MAX);
     let mut backend = Backend::start(config, launcher, read, deploys).await?;
@@ -178,7 +175,8 @@ struct Backend {
     internal_client: InternalClient,
     /// The container engine whose containers this node offers, if any.
     engine: watch::Sender<Option<Engine>>,
-    read_with_site: ReadWithSite,
+    /// A copy of the node's configuration for the supervisors, which read it when they restart a program.
+    config_in_use: watch::Sender<Arc<Config>>,
     deployment: Option<Deployment>,
     /// An event, such as a stop signal, that has interrupted a step of a deploy. The main loop handles it next.
     postponed: Option<Event>,
@@ -190,12 +188,9 @@ impl Backend {
     async fn start(
         config: Config,
         launcher: Option<Arc<Launcher>>,
-        read_with_site: ReadWithSite,
+        read_config: ReadConfig,
         deploys: mpsc::Sender<DeployRequest>,
     ) -> anyhow::Result<Self> {
-        let read = Arc::clone(&read_with_site);
-        let read_config: ReadConfig = Arc::new(move || read(None));
-
         // 1. Join the cluster, and inherit what a previous scrimp process has left: its sockets, its running programs,
         //    and the launcher (their parent process).
         ports::take_stored().context("cannot take the sockets that systemd has kept (LISTEN_FDS)")?;
@@ -216,13 +211,14 @@ impl Backend {
         //    them, and prepare the supervisors of the programs.
         let uses = watch::Sender::new(UseListeners::default().next(&node.config.uses));
         let listeners = uses.subscribe();
+        let config_in_use = watch::Sender::new(Arc::new(node.config.clone()));
         let shared = Shared {
             // No program may start while a local port for an internal application (`[[use]]`) is not bound. Another
             // user could bind it and receive the program's connections.
             obstacle: Arc::new(move || listeners.get().error(&[])),
             offering: offering.clone(),
             events: Arc::clone(&node.events),
-            read: Arc::clone(&read_config),
+            read: program_reader(Arc::clone(&read_config), config_in_use.subscribe()),
             stopping: node.stopping.clone(),
             restart_lock: Arc::default(),
         };
@@ -283,7 +279,7 @@ impl Backend {
             uses,
             internal_client,
             engine,
-            read_with_site,
+            config_in_use,
             deployment: None,
             postponed: None,
         })
@@ -316,32 +312,47 @@ impl Backend {
         }
     }
 
-    /// Marks the edited configuration files as applied, if the edits concern only programs and all of these have been
-    /// restarted with their new settings. The status then stops asking for a reload.
-    fn accept_program_changes(&self) {
-        let Ok(mut new) = (self.read_config)() else { return };
+    /// Records the settings with which `scrimp restart` has started programs as the ones in use. If a file has no other
+    /// edits, its text counts as applied too, and the status stops asking for a reload.
+    fn accept_program_changes(&mut self) {
         let running = self.programs.configs();
-        new.keep_program_name(&running);
+        let mut config = self.node.config.clone();
+        let sites: BTreeSet<_> = config.programs.iter().map(|program| program.site.clone()).collect();
 
-        let are_all_running =
-            new.programs.len() == running.len() && new.programs.iter().all(|program| running.contains(program));
-        if !are_all_running {
-            return;
-        }
+        for site in sites.iter().map(Option::as_ref) {
+            let Ok(mut saved) = (self.read_config)(Reread::File { running: &config, site }) else { continue };
+            saved.keep_program_name(&running);
 
-        self.node.files.send_modify(|report| {
-            for (file, content) in &mut Arc::make_mut(report).files {
-                if let Some(new) = read_regular(file).filter(|new| same_except_programs(content, new)) {
-                    *content = new;
+            for program in &mut config.programs {
+                let as_saved = saved.programs.iter().find(|saved| saved.name == program.name);
+                if let Some(restarted) = as_saved.filter(|saved| running.contains(saved)) {
+                    program.clone_from(restarted);
                 }
             }
-        });
+
+            if let (Some(old), Some(new)) = (config.texts.of(site), saved.texts.of(site))
+                && config.programs == saved.programs
+                && same_except_programs(old.as_bytes(), new.as_bytes())
+            {
+                config.texts.replace(site, new);
+            }
+        }
+
+        self.adopt_sites(&config);
+        self.node.files.send_modify(|report| Arc::make_mut(report).files = comparable_texts(&config));
+    }
+
+    /// Records the applications and programs of `new` as those in use. A rollback returns to them, and the deploy of
+    /// another site keeps them.
+    fn adopt_sites(&mut self, new: &Config) {
+        self.node.config.adopt_sites(new);
+        self.config_in_use.send_replace(Arc::new(self.node.config.clone()));
     }
 
     /// Returns whether the configuration files add or remove a program. A binary upgrade cannot apply such a change,
     /// because only a reload validates an added program and drains a removed one.
     fn adds_or_removes_program(&self) -> bool {
-        (self.read_config)().is_ok_and(|mut new| {
+        (self.read_config)(Reread::All).is_ok_and(|mut new| {
             new.keep_program_name(&self.programs.configs());
             !self.programs.has_names_of(&new)
         })
@@ -350,13 +361,17 @@ impl Backend {
     /// Returns whether the key file has another backend key than the one in use. Only a reload keeps the connections
     /// open then: balancers would take a new process with that key for another member.
     fn has_new_key(&self) -> bool {
-        (self.read_config)().is_ok_and(|new| new.cluster.invited != self.node.config.cluster.invited)
+        (self.read_config)(Reread::All).is_ok_and(|new| new.cluster.invited != self.node.config.cluster.invited)
     }
 
     /// Reads the configuration again and applies it. Returns the message for the user, and the new state of the files.
     async fn reload(&mut self) -> Result<(String, ConfigReport), Refusal> {
-        let (new, note, report) = read_again(&self.node.config, Role::Backend, &self.read_config)?;
-        let done = self.apply(new).await?;
+        let (mut new, note, report) = read_again(&self.node.config, Role::Backend, &self.read_config)?;
+        new.keep_program_name(&self.programs.configs());
+        scrimp_offer::files::check_php(&new.apps)?;
+
+        let done = self.apply(new.clone()).await?;
+        self.adopt_sites(&new);
         upgrade::FAILED.clear();
         Ok((done + &note, report))
     }
@@ -376,7 +391,10 @@ impl Backend {
         let apps = programs.state().continue_in(&mut new).map_err(Refusal::only_of_reload)?;
         let retired = programs.check(&new, &apps).map_err(Refusal::only_of_reload)?;
         offering.check_apps(&[&apps[..], &retired[..]].concat())?;
-        scrimp_offer::files::check_php(&apps)?;
+
+        // Check only the changed applications, so that a PHP script in one site blocks no deploy of another.
+        let running = offering.apps();
+        scrimp_offer::files::check_php(apps.iter().filter(|app| !running.contains(app)))?;
 
         let servers = file_servers.next(&apps)?;
         Ok(Change { new, listeners, apps, retired, servers })
@@ -455,7 +473,7 @@ impl Backend {
                 !self.adds_or_removes_program(),
                 "the configuration adds or removes a program: run `scrimp reload` first"
             );
-            if let Ok(new) = (self.read_config)() {
+            if let Ok(new) = (self.read_config)(Reread::All) {
                 self.check_releases(&new).map_err(anyhow::Error::msg)?;
             }
 
@@ -538,6 +556,18 @@ impl Backend {
         node.finish_shutdown().await;
         Some(status)
     }
+}
+
+/// Returns the function with which `scrimp restart` reads the file of one program. It takes the other files from
+/// `config_in_use`, so that their errors cannot block the restart.
+fn program_reader(read_config: ReadConfig, config_in_use: watch::Receiver<Arc<Config>>) -> ReadProgram {
+    Arc::new(move |program| {
+        let running = config_in_use.get();
+
+        // A reload may have moved the program to another file since it was started.
+        let in_use = running.programs.iter().find(|other| other.name == program.name).unwrap_or(program);
+        read_config(Reread::File { running: &running, site: in_use.site.as_ref() })
+    })
 }
 
 /// Returns the start of the message for a reload, such as "now 2 applications offered".

@@ -18,21 +18,23 @@ mod start;
 use std::collections::HashMap;
 use std::time::{Duration, Instant, SystemTime};
 
-use output::Running;
+use output::{Output, Running};
 use routing::Routing;
 use scrimp_acme::Inbox;
 use scrimp_acme::certificate_files::{Snapshot, Watcher};
-use scrimp_config::{Config, LbConfig, Mode};
+use scrimp_config::{Config, LbConfig, Mode, Reread};
 use scrimp_generate::{TemplateSource, workers};
 use scrimp_model::app::AppState;
 use scrimp_model::member::Role;
+use scrimp_model::name::SiteName;
 use scrimp_model::shared_settings::SharedSetting;
-use scrimp_offer::{DRAIN_TIMEOUT, listed};
+use scrimp_offer::{DRAIN_TIMEOUT, listed, offering};
 use scrimp_replication::removals;
 use scrimp_report::ConfigReport;
+use scrimp_report::requests::{DeployRequest, DeployStep};
 use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::{AliasListeners, Broker, ExternalProxy};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
@@ -54,13 +56,18 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
 /// If it cannot start, or if one of its parts has stopped.
 pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> {
     let executable = Executable::current();
-    let mut balancer = Balancer::start(config).await?;
+    let (deploys, mut deploy_requests) = mpsc::channel(offering::REQUESTS_MAX);
+    let mut balancer = Balancer::start(config, deploys).await?;
 
     loop {
         let event = tokio::select! {
             event = balancer.node.next_event() => event,
             files = balancer.certificates.files.next_change() => {
                 balancer.reload_certificates(files).await;
+                continue;
+            }
+            Some(request) = deploy_requests.recv() => {
+                balancer.deploy(request, &read_config).await;
                 continue;
             }
         };
@@ -86,10 +93,13 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
         };
 
         if let Some(successor) = executable.upgrade(balancer.start_successor(&executable), upgrade_reply).await {
+            drop(deploy_requests);
             return balancer.finish_replaced(successor).await;
         }
     }
 
+    // Close the channel, so that a waiting `scrimp deploy` fails now and not after the shutdown.
+    drop(deploy_requests);
     balancer.hand_over(&read_config).await?;
     balancer.shut_down().await;
     Ok(())
@@ -141,7 +151,7 @@ impl Balancer {
         self.certificates.files.set_loaded(certificate_files);
         let keys_note = self.node.apply_keys(&new).await?;
 
-        self.node.config.apps = new.apps;
+        self.node.config.adopt_sites(&new);
         self.routing.reload(&self.node.config, new.lb.pools.clone()).await;
 
         self.node.config.lb.reload(new.lb);
@@ -149,6 +159,32 @@ impl Balancer {
 
         self.routing.wait_for_pools().await;
         Ok((format!("rules and limits are in use{keys_note}{note}"), report))
+    }
+
+    /// Takes the last step of a deploy on this machine, and sends the result to the command.
+    async fn deploy(&mut self, DeployRequest { site, step, reply, .. }: DeployRequest, read_config: &ReadConfig) {
+        let outcome = match step {
+            DeployStep::Finish => self.reload_site(&site, read_config).await,
+            _ => Err("this node is a balancer, and only a backend can try a site before it is saved".to_owned()),
+        };
+        let _ = reply.send(outcome);
+    }
+
+    /// Applies the saved file of one site, and no edit of another file. Returns the message for the user. After an
+    /// error, nothing has changed.
+    async fn reload_site(&mut self, site: &SiteName, read_config: &ReadConfig) -> Result<String, String> {
+        let new = read_config(Reread::File { running: &self.node.config, site: Some(site) });
+        let new = new.map_err(|errors| self.node.explain_site_errors(&errors, read_config))?;
+        listed::check_input(&routing::listed_apps(&new), self.is_successor).map_err(|error| error.to_string())?;
+
+        self.node.config.adopt_sites(&new);
+        self.routing.reload(&self.node.config, new.lb.pools).await;
+        self.routing.wait_for_pools().await;
+
+        let would_reload = || self.node.read_unedited(read_config).is_some_and(|saved| Output::prepare(&saved).is_ok());
+        self.node.report_site_change(Role::Balancer, would_reload);
+        info!("the site {site} was read again");
+        Ok("the balancer has read the site".to_owned())
     }
 
     /// Passes the node's current configuration to the parts that keep a copy of some settings.

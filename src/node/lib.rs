@@ -31,10 +31,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
-pub use backend::{ReadWithSite, prepare as prepare_backend, run as run_backend};
+pub use backend::{prepare as prepare_backend, run as run_backend};
 pub use balancer::run as run_balancer;
 use scrimp_admin::{Admin, Lifecycle, NodeInfo, Recorder, ReloadReply, Sources};
-use scrimp_config::{AppConfig, Config};
+use scrimp_config::{AppConfig, Config, ConfigErrors, Reread};
 use scrimp_gossip::Gossip;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::certificate::Managed;
@@ -45,7 +45,6 @@ use scrimp_replication::store::Locations;
 use scrimp_report::balancers::Balancers;
 use scrimp_report::events::EventLog;
 use scrimp_report::{ConfigReport, GossipCounters, NoticeReport, SeedCounters, SeedReport, changes, problem};
-pub use scrimp_supervisor::program::ReadConfig;
 use scrimp_sys::address::resolve;
 use scrimp_sys::inherited::PassedSocket;
 use tasks::Tasks;
@@ -72,8 +71,12 @@ const SAME_STOP: Duration = Duration::from_millis(500);
 /// Time that the shutdown gets to kill the programs after a second stop signal, before the process exits.
 const ABORT_DELAY: Duration = Duration::from_millis(100);
 
+/// Reads the configuration again, with the same flags and variables as when the node started.
+pub type ReadConfig = Arc<dyn Fn(Reread<'_>) -> Result<Config, ConfigErrors> + Send + Sync>;
+
 /// The state and tasks of a running node that balancers and backends have in common.
 struct Node {
+    /// The configuration in use. A deploy changes it only after the site was saved.
     config: Config,
     gossip: Arc<Gossip>,
     /// The state that this balancer publishes to the other balancers, and the state that each of them publishes. Unused

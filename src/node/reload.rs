@@ -1,10 +1,11 @@
 //! The steps of a reload that both roles share. `scrimp_config` decides which changes it may apply.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use scrimp_admin::ReloadReply;
-use scrimp_config::{AppConfig, Config, check_reload, restart_needed};
+use scrimp_config::{AppConfig, Config, ConfigErrors, Reread, check_reload, restart_needed};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::key::KeyId;
 use scrimp_model::member::{Member, Role};
@@ -49,12 +50,20 @@ pub(super) fn files_in_use(config: &Config, role: Role) -> ConfigReport {
     let ignored = config.apps.iter().filter(is_ignored);
 
     ConfigReport {
-        files: config.files.iter().filter_map(|file| Some((file.clone(), scrimp_admin::read_regular(file)?))).collect(),
+        files: comparable_texts(config),
         ignores_program: role == Role::Balancer,
         ignores_uses: role == Role::Balancer && !config.uses.is_empty(),
         ignored_apps: ignored.map(|app| app.app.name.clone()).collect(),
         ..ConfigReport::default()
     }
+}
+
+/// Returns the texts of `config` that the status compares with the files on disk. Leaves out pipes, which can be read
+/// only once.
+pub(super) fn comparable_texts(config: &Config) -> Vec<(PathBuf, Vec<u8>)> {
+    let is_pipe = |path: &Path| path.metadata().is_ok_and(|metadata| !metadata.is_file());
+    let texts = config.texts.all().filter(|(path, _)| !is_pipe(path));
+    texts.map(|(path, text)| (path.to_owned(), text.into())).collect()
 }
 
 /// Reads the configuration again. Also returns a note that lists the changed settings which need a restart, and the
@@ -64,7 +73,7 @@ pub(super) fn read_again(
     role: Role,
     read_config: &ReadConfig,
 ) -> Result<(Config, String, ConfigReport), Refusal> {
-    let new = read_config().map_err(|config_errors| config_errors.to_string())?;
+    let new = read_config(Reread::All).map_err(|config_errors| config_errors.to_string())?;
     check_reload(old, &new).map_err(|reason| Refusal::only_of_reload(reason.to_owned()))?;
 
     let changed = restart_needed(old, &new);
@@ -162,6 +171,38 @@ impl Node {
 
         if let Some(reply) = reply {
             let _ = reply.send(outcome);
+        }
+    }
+
+    /// Updates the status of the configuration files after a command has changed one site. The refusal of an earlier
+    /// reload stays in the status, unless `would_reload` says that a reload has nothing to refuse any more.
+    pub(super) fn report_site_change(&self, role: Role, would_reload: impl FnOnce() -> bool) {
+        let old = ConfigReport::clone(&self.files.get());
+        let mut report = ConfigReport { needs_restart: old.needs_restart, ..files_in_use(&self.config, role) };
+
+        if old.error.is_some() && !would_reload() {
+            report.refused_at = old.refused_at;
+            report.error = old.error;
+            report.blocks_start = old.blocks_start;
+        }
+        self.files.send_replace(Arc::new(report));
+    }
+
+    /// Reads all configuration files. Returns `None` if they have errors, or edits that this node has not applied.
+    pub(super) fn read_unedited(&self, read_config: &ReadConfig) -> Option<Config> {
+        let saved = read_config(Reread::All).ok()?;
+        let is_unedited = saved.texts == self.config.texts && check_reload(&self.config, &saved).is_ok();
+        is_unedited.then_some(saved)
+    }
+
+    /// Adds a hint to the `errors` of a site if the files on disk have pending edits. The site may then conflict with
+    /// settings that the user no longer sees in these files.
+    pub(super) fn explain_site_errors(&self, errors: &ConfigErrors, read_config: &ReadConfig) -> String {
+        match self.read_unedited(read_config) {
+            Some(_) => errors.to_string(),
+            None => {
+                format!("{errors}\nThis node runs the other files as it last read them: `scrimp reload` applies edits.")
+            }
         }
     }
 

@@ -102,7 +102,7 @@ impl FileServers {
 ///
 /// # Errors
 /// The message reports the application and the script, and suggests a fix.
-pub fn check_php(apps: &[AppConfig]) -> Result<(), String> {
+pub fn check_php<'a>(apps: impl IntoIterator<Item = &'a AppConfig>) -> Result<(), String> {
     for AppConfig { app, files, .. } in apps {
         let Some(files) = files else { continue };
         scrimp_health::check_php(&files.directory, app)

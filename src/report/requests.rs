@@ -97,7 +97,7 @@ pub struct RemovalRequest {
     pub reply: oneshot::Sender<Result<String, String>>,
 }
 
-/// A request to take one step of a deploy. Only a backend can fulfil it.
+/// A request to take one step of a deploy. A balancer takes only [`DeployStep::Finish`].
 #[derive(Debug)]
 pub struct DeployRequest {
     /// The site to deploy.
@@ -125,14 +125,15 @@ pub enum DeployStep {
     DryRun,
     /// Runs the candidate (the new version of the site).
     Apply,
-    /// Runs the version of the site that is saved on disk. That completes the deploy if the new version was saved, and
-    /// otherwise rolls it back.
+    /// Completes a deploy whose new version was saved: runs the version of the site that is on disk.
     Finish,
+    /// Ends a deploy that has failed: runs the version of the site that ran before it.
+    RollBack,
 }
 
 impl DeployStep {
     /// All steps, in their order.
-    pub const ALL: [Self; 4] = [Self::Prepare, Self::DryRun, Self::Apply, Self::Finish];
+    pub const ALL: [Self; 5] = [Self::Prepare, Self::DryRun, Self::Apply, Self::Finish, Self::RollBack];
 
     /// Returns this step's name, as used in the query parameter `step` of `POST /v1/deploy`.
     #[must_use]
@@ -142,6 +143,7 @@ impl DeployStep {
             Self::DryRun => "dry-run",
             Self::Apply => "apply",
             Self::Finish => "finish",
+            Self::RollBack => "rollback",
         }
     }
 }

@@ -48,8 +48,8 @@ const WORKER_STABLE_AFTER: Duration = Duration::from_mins(1);
 /// Number of consecutive restarts after which a worker is reported to the cluster as failing.
 const FAILING_RESTARTS: u32 = 3;
 
-/// Reads the configuration again, from the same flags, variables and files as when the node started.
-pub type ReadConfig = Arc<dyn Fn() -> Result<Config, ConfigErrors> + Send + Sync>;
+/// Reads the file that defines a program again, and returns the node's configuration with that file replaced.
+pub type ReadProgram = Arc<dyn Fn(&ProgramConfig) -> Result<Config, ConfigErrors> + Send + Sync>;
 
 /// The state that the supervisors of all programs of a backend share.
 #[derive(Clone)]
@@ -58,8 +58,8 @@ pub struct Shared {
     pub offering: Offering,
     /// The log that gets an event for each deploy.
     pub events: Arc<EventLog>,
-    /// Reads the configuration again, so that a program is restarted with its current settings.
-    pub read: ReadConfig,
+    /// Reads a program's file again, so that the program is restarted with its current settings.
+    pub read: ReadProgram,
     /// Returns why no program may start now, or `None` if programs may start. They must wait until scrimp listens at
     /// the local port of each internal application in `[[use]]`, such as a database. Otherwise another user could
     /// listen there, and capture the program's password.

@@ -14,12 +14,14 @@ use scrimp_model::app::{
 use scrimp_model::name::{Hostname, PathPrefix};
 
 use crate::section::Section;
+use crate::texts::TextReader;
 use crate::tree::{Node, Value, quote};
 use crate::{source, value};
 
 /// Reads the rules of one application. Keeps their tables, so that later errors get the right source position.
-#[derive(Default)]
 pub(super) struct RuleReader<'n> {
+    /// Reads the files that the key `users` refers to.
+    reader: &'n TextReader,
     /// The table of each rule that [`RuleReader::rules`] has returned.
     sections: Vec<Section<'n>>,
     /// The files that the key `users` refers to.
@@ -27,6 +29,10 @@ pub(super) struct RuleReader<'n> {
 }
 
 impl<'n> RuleReader<'n> {
+    pub(super) fn new(reader: &'n TextReader) -> Self {
+        Self { reader, sections: Vec::new(), users_files: Vec::new() }
+    }
+
     /// Reads the application's rules. Errors are recorded, and a rule without a valid path is left out.
     pub(super) fn rules(&mut self, app: &mut Section<'n>) -> Vec<Rule> {
         let mut rules = Vec::new();
@@ -89,7 +95,8 @@ impl<'n> RuleReader<'n> {
         // Check the type first, for a more helpful error than that of `value::path`.
         value::text(node, "the path of a file with lines from `scrimp password NAME`, or \"off\"")?;
         let file = value::path(node)?;
-        let users = read_users(&file)?;
+        let text = self.reader.read(node.position.path(), &file, read_users)?;
+        let users = text.parse().map_err(|error| format!("{}: {error}", file.display()))?;
         self.users_files.push(file);
         Ok(Switch::On(users))
     }
@@ -177,14 +184,12 @@ fn headers(section: &mut Section<'_>, key: &'static str) -> FixedHeaders {
 }
 
 /// Reads a file of users and their password hashes. An error never quotes its content.
-fn read_users(file: &Path) -> Result<Users, String> {
+fn read_users(file: &Path) -> Result<String, String> {
     let shown = file.display();
     // Accept only a regular file, because opening a named pipe would block.
     if fs::metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
         return Err(format!("{shown} is not a regular file: specify a file with lines from `scrimp password NAME`"));
     }
 
-    let text = source::read_text(file)
-        .map_err(|error| format!("cannot read {shown}: {error}{}", source::unreadable_hint(file)))?;
-    text.parse().map_err(|error| format!("{shown}: {error}"))
+    source::read_text(file).map_err(|error| format!("cannot read {shown}: {error}{}", source::unreadable_hint(file)))
 }

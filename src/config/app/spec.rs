@@ -288,7 +288,7 @@ mod tests {
             let file = compose_site(None, &options, None).unwrap_or_else(|error| panic!("{error}")).unwrap();
 
             let errors = ErrorCollector::default();
-            let read = |section| app::read(section).expect(&file.text).1;
+            let read = |section| app::read(section, &crate::texts::TextReader::default()).expect(&file.text).1;
             let mut root =
                 Section::new(tree::parse(&file.path.as_path().into(), &file.text, &errors).root_or_empty(), &errors);
             let given = Section::new(spec_table(&SourcePosition::nowhere(), spec, &errors).unwrap(), &errors);

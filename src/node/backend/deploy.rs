@@ -6,9 +6,11 @@
 //! ```
 //!
 //! The candidate is the new site file, before it is saved. `Apply` makes the machine run the candidate, and `Finish`
-//! makes it run the saved files. So `Finish` is a reload after a success, and is the rollback after a failure. The
-//! backend takes that step by itself if the command dies. Only a deploy reads a candidate, so a restart or a reload
-//! cannot apply an unfinished one.
+//! makes it run the saved file. After a failure, `RollBack` returns to the configuration from before the deploy. The
+//! backend takes one of these two steps by itself if the command dies. Only a deploy reads a candidate, so a restart or
+//! a reload cannot apply an unfinished one.
+//!
+//! No step reads the file of another site, or the main file: see [`Reread`].
 
 mod files;
 mod proof;
@@ -20,15 +22,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proof::{Reference, of_site};
-use scrimp_config::{AppConfig, Config, ProgramConfig, SiteFile, check_deploy};
+use scrimp_config::{AppConfig, Config, ProgramConfig, Reread, SiteFile, check_deploy};
 use scrimp_model::app::AppState;
+use scrimp_model::member::Role;
 use scrimp_model::name::{AppName, SiteName};
 use scrimp_report::requests::{DeployRequest, DeployStep, UNCHANGED};
 use scrimp_report::{JoinReport, OfferProblem};
 use scrimp_supervisor::program::Target;
 use scrimp_sys::watch::Watched as _;
 use tokio::time::{Instant, sleep};
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::{Backend, Event};
 use crate::NodeEvent;
@@ -91,8 +94,7 @@ pub(super) fn refuse(event: NodeEvent) {
 }
 
 impl Backend {
-    /// Runs one step of a deploy (prepare, apply or finish), and sends the result to the CLI command that has requested
-    /// it.
+    /// Runs one step of a deploy, and sends the result to the CLI command that has requested it.
     pub(super) async fn deploy(&mut self, DeployRequest { site, step, limit, watch, reply }: DeployRequest) {
         self.finish_abandoned().await;
 
@@ -104,21 +106,27 @@ impl Backend {
             (DeployStep::DryRun | DeployStep::Apply, None) => {
                 Err("the backend has started again in the meantime".to_owned())
             }
-            (DeployStep::Finish, _) => self.finish(&site, limit).await,
+            (DeployStep::Finish | DeployStep::RollBack, _) => self.finish(&site, step, limit).await,
         };
         let _ = reply.send(outcome);
     }
 
-    /// If `scrimp deploy` has exited in the middle of a deploy, finishes that deploy by rolling back to the saved site
-    /// file.
+    /// If `scrimp deploy` has exited in the middle of a deploy, finishes that deploy. Rolls it back, unless the command
+    /// has already saved the site.
     pub(super) async fn finish_abandoned(&mut self) {
-        if let Some(Deployment { site, limit, .. }) = self.deployment.take_if(|deployment| deployment.is_abandoned()) {
-            warn!("the deploy of {} was interrupted: the site follows its saved file again", site.name);
+        let Some(Deployment { site, limit, .. }) = self.deployment.clone().filter(Deployment::is_abandoned) else {
+            return;
+        };
 
-            // Ignore the result: `scrimp deploy` is no longer there to receive it, and `finish` reports a failure in
-            // the status.
-            let _ = self.finish(&site.name, limit).await;
-        }
+        let saved = SiteFile::read(&site.name, SiteFile::installed_path(&site.name));
+        let is_saved = saved.map(|saved| saved.text).unwrap_or_default() == site.text;
+        let step = if is_saved { DeployStep::Finish } else { DeployStep::RollBack };
+        let version = if is_saved { "its saved file" } else { "its previous settings" };
+        warn!("the deploy of {} was interrupted: the site follows {version}", site.name);
+
+        // Ignore the result: `scrimp deploy` is no longer there to receive it, and `finish` reports a failure in the
+        // status.
+        let _ = self.finish(&site.name, step, limit).await;
     }
 
     /// Validates the new site file of a deploy, and opens its new local ports for internal applications (`[[use]]`).
@@ -128,10 +136,10 @@ impl Backend {
         self.deployment = Some(deployment.clone());
         self.wait_for_programs(name).await?;
 
-        let mut new = self.read_site(Some(&deployment.site))?;
+        let mut new = self.read_site(&deployment.site)?;
         let used = self.uses.get().uses();
         let running = self.offering.apps();
-        check_deploy(name, &self.programs.configs(), &running, &used, &new)?;
+        check_deploy(name, &running, &used, &new)?;
 
         let has_same_uses = used == new.uses;
         self.keep_uses(&mut new);
@@ -161,7 +169,7 @@ impl Backend {
         let Deployment { site, limit, reference, .. } = deployment;
         let reference =
             reference.as_ref().ok_or("the dry run is missing: use the command of this backend's version")?;
-        let mut new = self.read_site(Some(site))?;
+        let mut new = self.read_site(site)?;
         self.keep_uses(&mut new);
 
         // Remember the applications' states and refusals from before the deploy, so that only new failures make the
@@ -243,18 +251,25 @@ impl Backend {
         applied
     }
 
-    /// Makes the machine run the saved files. Returns one line for each program that it rolls back, and one for each
-    /// application that a balancer refuses. A failure stays in the status until a reload succeeds.
-    async fn finish(&mut self, site: &SiteName, limit: Duration) -> Result<String, String> {
+    /// Ends a deploy with `step`, which is `Finish` or `RollBack`. Returns one line for each program that it rolls
+    /// back, and one for each application that a balancer refuses. A failure stays in the status until a reload or a
+    /// deploy succeeds.
+    async fn finish(&mut self, site: &SiteName, step: DeployStep, limit: Duration) -> Result<String, String> {
         self.deployment = None;
+
+        if step == DeployStep::Finish {
+            let saved = self.read(Reread::File { running: &self.node.config, site: Some(site) });
+            let saved = saved.inspect_err(|errors| self.node.finish_reload(None, Err(errors.clone().into())))?;
+            self.adopt_sites(&saved);
+        }
+        let config = self.node.config.clone();
         self.wait_for_programs(site).await?;
 
-        // Restart the running programs that differ from the saved site. Ignore an unreadable configuration here: the
-        // reload below reports it. That reload also starts the missing programs.
+        // Restart the running programs of the site that differ from `config`. `apply` starts the missing ones below.
         let running = self.programs.configs();
-        let saved = self.read_site(None).map(|saved| targets(site, &saved, true)).unwrap_or_default();
-        let (present, missing): (Vec<_>, Vec<_>) =
-            saved.into_iter().partition(|target| running.iter().any(|old| old.name == target.config.name));
+        let (present, missing): (Vec<_>, Vec<_>) = targets(site, &config, true)
+            .into_iter()
+            .partition(|target| running.iter().any(|old| old.name == target.config.name));
         let mut failures = Vec::new();
         let mut lines = Vec::new();
         for target in present {
@@ -265,16 +280,21 @@ impl Backend {
         }
         self.wait_for_programs(site).await?;
 
-        // If the rollback of a program has failed, its new release still runs. Do not reload the saved configuration
-        // then, because the old access rules may not protect the new release's paths.
-        let outcome =
-            if failures.is_empty() { self.reload().await } else { Err(Refusal::only_of_reload(failures.join("\n"))) };
-        let failure = outcome.as_ref().err().cloned().map(Refusal::into_reason);
-        self.node.finish_reload(None, outcome);
-        self.wait_for_programs(site).await?;
-        if let Some(failure) = failure {
-            return Err(failure);
+        // If the rollback of a program has failed, its new release still runs. Do not apply the old configuration then,
+        // because the old access rules may not protect the new release's paths.
+        let outcome = if failures.is_empty() {
+            self.apply(config).await
+        } else {
+            Err(Refusal::only_of_reload(failures.join("\n")))
+        };
+        self.accept_program_changes();
+        self.node.report_site_change(Role::Backend, || self.node.read_unedited(&self.read_config).is_some());
+        match &outcome {
+            Ok(message) => info!("the deploy of {site} has ended: {message}"),
+            Err(refusal) => self.node.finish_reload(None, Err(refusal.clone())),
         }
+        self.wait_for_programs(site).await?;
+        outcome.map_err(Refusal::into_reason)?;
 
         let offering = self.offering.clone();
         let is_started =
@@ -349,11 +369,14 @@ impl Backend {
         Ok(())
     }
 
-    /// Reads the configuration, with `site` in place of its saved file, and checks that it can be applied without a
-    /// restart.
-    fn read_site(&self, site: Option<&SiteFile>) -> Result<Config, String> {
-        let mut new = (self.read_with_site)(site).map_err(|errors| errors.to_string())?;
-        scrimp_config::check_reload(&self.node.config, &new)?;
+    /// Returns the configuration in use, with `site` in place of its running version.
+    fn read_site(&self, site: &SiteFile) -> Result<Config, String> {
+        self.read(Reread::Candidate { running: &self.node.config, site })
+    }
+
+    fn read(&self, scope: Reread<'_>) -> Result<Config, String> {
+        let new = (self.read_config)(scope);
+        let mut new = new.map_err(|errors| self.node.explain_site_errors(&errors, &self.read_config))?;
         new.keep_program_name(&self.programs.configs());
         Ok(new)
     }

@@ -12,7 +12,7 @@ use scrimp_model::pool::{Pools, SecureHosts};
 use scrimp_offer::offering::Offering;
 use scrimp_replication::removals;
 use scrimp_report::changes;
-use scrimp_report::requests::RemovalRequest;
+use scrimp_report::requests::{DeployRequest, RemovalRequest};
 use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::{AliasListeners, Broker};
 use tokio::sync::{mpsc, watch};
@@ -35,7 +35,7 @@ impl Balancer {
     ///
     /// A stage can use the results of the ones before it. All that can fail comes before the takeover, so that the old
     /// process keeps serving after a failed upgrade.
-    pub(super) async fn start(config: Config) -> anyhow::Result<Self> {
+    pub(super) async fn start(config: Config, deploys: mpsc::Sender<DeployRequest>) -> anyhow::Result<Self> {
         // 1. Check the templates and certificates, so that a mistake in them stops the start before any socket is
         //    bound. Take the snapshot of the certificate files before loading them, so that a file that changes in
         //    between is noticed and reloaded.
@@ -87,6 +87,7 @@ impl Balancer {
         failover::start(&mut node, &failover, pools, &mut sources);
 
         // 11. Serve the admin API, which reads the reports of all other parts.
+        sources.deploys = Some(deploys);
         node.serve_admin(sources);
         node.ready();
 

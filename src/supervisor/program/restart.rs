@@ -391,7 +391,7 @@ impl ProgramSupervisor {
         self.shared.offering.end_deploy(deploy, restart.watches_traffic(), &result.text, &self.shared.events).await;
     }
 
-    /// Reads and checks the new settings of the program, from `target` or else from the configuration files, and its
+    /// Reads and checks the new settings of the program, from `target` or else from its configuration file, and its
     /// environment file. The old settings stay in use.
     fn read_again(&self, target: Option<&Target>) -> Result<ProgramConfig, CommandError> {
         self.check_obstacle()?;
@@ -399,9 +399,10 @@ impl ProgramSupervisor {
             return self.launcher.check_settings(config).map(|_| config.clone());
         }
 
+        let running = self.config.get();
         let mut node_config =
-            (self.shared.read)().map_err(|config_errors| CommandError::Config(config_errors.to_string()))?;
-        node_config.keep_program_name(&[self.config.get()]);
+            (self.shared.read)(&running).map_err(|config_errors| CommandError::Config(config_errors.to_string()))?;
+        node_config.keep_program_name(&[running]);
 
         let name = self.name();
         let Some(config) = node_config.programs.into_iter().find(|program| program.name == name) else {

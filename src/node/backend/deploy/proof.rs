@@ -25,7 +25,7 @@ impl Backend {
     /// the migration, which could break the old version, and cannot be undone.
     pub(super) async fn dry_run(&mut self, deployment: Deployment) -> Result<String, String> {
         let site = &deployment.site.name;
-        let mut new = self.read_site(Some(&deployment.site))?;
+        let mut new = self.read_site(&deployment.site)?;
         let new_apps = self.programs.state().continue_in(&mut new)?;
         let offering = self.offering.clone();
         let old_apps = offering.apps();
