@@ -473,7 +473,7 @@ async fn deploy(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Res
         return failure(StatusCode::BAD_REQUEST, "site is not the name of a site");
     };
     let Some(step) = DeployStep::ALL.into_iter().find(|step| parameter(query, "step") == Some(step.as_str())) else {
-        return failure(StatusCode::BAD_REQUEST, "step is not prepare, apply, finish or rollback");
+        return failure(StatusCode::BAD_REQUEST, "step is not prepare, dry-run, apply, finish or rollback");
     };
 
     // Ignore a failed send, which means that the node is shutting down. It drops `reply`, so `replied` fails below and

@@ -326,12 +326,17 @@ impl<'a> Context<'a> {
         let is_orphaned = |route: &&Route| {
             route.ends_at.is_some() && route.https != AutoHttps::Copy && route.nodes.iter().any(is_unheard)
         };
+        let is_running = |node: &NodeName| {
+            self.roster.members.iter().any(|member| member.name.as_ref() == Some(node) && member.is_running())
+        };
         let machine = |node: &NodeName| BackendView {
             node: node.to_string(),
             state: "down".to_owned(),
-            reason: Some(format!(
-                "this balancer has not heard from it: `scrimp remove --force {node}` removes the route"
-            )),
+            reason: Some(if is_running(node) {
+                "it runs, but this balancer has no offer of this application from it".to_owned()
+            } else {
+                format!("this balancer has not heard from it: `scrimp remove --force {node}` removes the route")
+            }),
             ..BackendView::default()
         };
 

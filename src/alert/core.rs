@@ -100,6 +100,8 @@ pub(crate) struct View {
     pub(crate) findings: Vec<Finding>,
     /// The sites for which this balancer has a backend.
     pub(crate) served: BTreeSet<SiteName>,
+    /// The sites that the user has just deleted.
+    pub(crate) deleted: BTreeSet<SiteName>,
     pub(crate) peers: Vec<Peer>,
 }
 
@@ -362,7 +364,8 @@ impl Core {
         // The problems that remain in `earlier` have disappeared since the last update. If that is only because a
         // site's route has expired, the site is still down, so keep its problem until it has caused an alert.
         for (subject, ongoing) in earlier {
-            let has_lost_its_route = matches!(&subject, Subject::Site(name, _) if !view.served.contains(name))
+            let is_missing = |name| !view.served.contains(name) && !view.deleted.contains(name);
+            let has_lost_its_route = matches!(&subject, Subject::Site(name, _) if is_missing(name))
                 && uptime >= ongoing.since + ROUTE_LOST_AFTER
                 && !self.has_open_alert(&subject);
             if has_lost_its_route {

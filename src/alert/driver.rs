@@ -238,6 +238,7 @@ impl Driver {
             is_ready: balancers.own().get().readiness.is_ready(),
             findings: problem::board().findings(name, Instant::now()),
             served: served.map(|(name, _)| name.into()).collect(),
+            deleted: pools.deleted_sites.keys().map(|name| name.clone().into()).collect(),
             peers: others.iter().filter(|other| other.is_present()).map(peer).collect(),
         }
     }

@@ -336,6 +336,9 @@ pub enum Promotion {
     Forced,
 }
 
+/// Maximum length of [`Offer::deleted`].
+pub const DELETED_MAX: usize = 64;
+
 /// All applications and workers that one node offers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
@@ -345,6 +348,9 @@ pub struct Offer {
     pub workers: Vec<Worker>,
     /// The question of a deploy that waits for the balancers. Only balancers receive that of another node.
     pub query: Option<Query>,
+    /// The applications that a command such as `scrimp delete` has removed from this node, the oldest first. Balancers
+    /// drop their routes at once, and report no outage. One that still drains is in `apps` too.
+    pub deleted: Vec<AppName>,
 }
 
 /// The limit that an offer exceeds, or the rule that it breaks.
@@ -368,7 +374,7 @@ impl Offer {
     /// Creates an offer without workers.
     #[must_use]
     pub fn new(apps: Vec<(App, AppState)>) -> Self {
-        Self { apps, workers: Vec::new(), query: None }
+        Self { apps, ..Self::default() }
     }
 
     /// Checks the limits for one node. Call it before advertising an offer, and for every offer that arrives.

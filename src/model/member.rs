@@ -185,7 +185,8 @@ impl Member {
     }
 
     /// Whether the member is active, or responds to this node although the gossip reports it as down.
-    fn is_running(&self) -> bool {
+    #[must_use]
+    pub fn is_running(&self) -> bool {
         self.state.is_active() || (self.state == MemberState::Down && self.reach == Reach::Answers)
     }
 

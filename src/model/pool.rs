@@ -21,7 +21,7 @@
 //!    of the pool, and `slow_start.rs` gives a new backend its full share of requests only after 10 s.
 //! 5. **Keep the routes that have lost their backends** (`claims.rs`), so that clients get 503 and not 404. An HTTP route
 //!    stays for a minute, or for a week [in maintenance](Pool::is_in_maintenance). Balancers share and save their routes
-//!    (`known.rs`).
+//!    (`known.rs`). The routes of a deleted site do not stay (`deleted.rs`).
 //! 6. **Add automatic HTTPS** (`https.rs`): copy the routes of port 80 to port 443 for the [`SecureHosts`], and redirect
 //!    their clients.
 //! 7. **Build the pools of internal applications** (`claims.rs`), which have no routes ([`Pools::internal`]).
@@ -63,6 +63,7 @@ mod alias;
 mod allow;
 mod budget;
 mod claims;
+mod deleted;
 mod destination;
 mod ejection;
 mod endpoint;
@@ -92,6 +93,7 @@ pub use alias::Aliases;
 pub use allow::{Allow, AllowRule};
 use budget::Prices;
 use claims::{RouteBuilder, Tables};
+use deleted::Deletions;
 use destination::ClusterMap;
 pub use destination::{Machine, forbidden, receives, unwrap_ipv4};
 pub use ejection::{Choice, Ejection};
@@ -394,6 +396,8 @@ pub struct Pools {
     pub routes: Vec<Route>,
     /// All refused offers, sorted.
     pub refused: Vec<Refused>,
+    /// The [names](Route::site_name) of the sites whose routes were recently deleted on purpose, each with the time.
+    pub deleted_sites: BTreeMap<String, Instant>,
     /// Ports of this machine that this balancer does not open, because a local application uses them, or has used them
     /// within the last [`PORT_RESERVATION`].
     pub local_ports: LocalPorts,
@@ -547,7 +551,9 @@ impl Pools {
         // 3. Reserve ports.
         let mut local_ports = local_ports::find(&self.local_ports, roster, &map, now);
         let known = known::merge(&self.routes, learned);
-        let mut builder = RouteBuilder::new(self, known, &offers.claims, &offers.watched, inputs, offers.refused, now);
+        let deletions = Deletions::new(roster, self);
+        let mut builder =
+            RouteBuilder::new(self, known, &deletions, &offers.claims, &offers.watched, inputs, offers.refused, now);
         builder.reserve_web_ports(&mut offers.claims, &mut local_ports);
 
         // 4. Assign each route to one application, and build its pool.
@@ -579,6 +585,7 @@ impl Pools {
             ports,
             routes: assigned.routes,
             refused: assigned.refused,
+            deleted_sites: deletions.recent_sites(self, now),
             tables: assigned.tables,
             local_ports,
             internal,

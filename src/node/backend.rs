@@ -372,6 +372,9 @@ impl Backend {
 
         let done = self.apply(new.clone()).await?;
         self.adopt_sites(&new);
+
+        // An application that a reload removes is not announced as deleted, because its file may be lost by accident.
+        self.offering.announce_deletions(&[], &new.apps).await;
         upgrade::FAILED.clear();
         Ok((done + &note, report))
     }

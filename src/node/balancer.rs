@@ -151,6 +151,8 @@ impl Balancer {
         self.certificates.files.set_loaded(certificate_files);
         let keys_note = self.node.apply_keys(&new).await?;
 
+        // An application that a reload removes is not announced as deleted, because its file may be lost by accident.
+        self.routing.offering.announce_deletions(&[], &new.apps).await;
         self.node.config.adopt_sites(&new);
         self.routing.reload(&self.node.config, new.lb.pools.clone()).await;
 
@@ -177,8 +179,13 @@ impl Balancer {
         let new = new.map_err(|errors| self.node.explain_site_errors(&errors, read_config))?;
         listed::check_input(&routing::listed_apps(&new), self.is_successor).map_err(|error| error.to_string())?;
 
+        let mut old_apps = self.node.config.apps.clone();
+        old_apps.retain(|app| !app.needs_backend());
+        self.routing.offering.announce_deletions(&old_apps, &new.apps).await;
+
         self.node.config.adopt_sites(&new);
         self.routing.reload(&self.node.config, new.lb.pools).await;
+        self.routing.offering.wait_until_in_roster().await;
         self.routing.wait_for_pools().await;
 
         let would_reload = || self.node.read_unedited(read_config).is_some_and(|saved| Output::prepare(&saved).is_ok());

@@ -15,6 +15,7 @@
 //! A balancer can offer applications of its own machine too, except those that a backend on that machine offers.
 
 mod database;
+mod deleted;
 mod deploy;
 mod drain;
 mod overrides;
@@ -67,6 +68,8 @@ pub struct Offering {
     apps: watch::Sender<Apps>,
     health: HealthChecks,
     drains: Drains,
+    /// The state file that keeps the list of deleted applications across restarts.
+    deleted_file: Option<StateFile>,
     /// The termination notices for this machine.
     notices: watch::Receiver<Arc<NoticeReport>>,
     published: Published,
@@ -148,6 +151,8 @@ struct Apps {
     has_several_users: bool,
     /// The programs without applications.
     workers: BTreeMap<ProgramName, Worker>,
+    /// The applications that commands have deleted: see [`Offer::deleted`].
+    deleted: Vec<AppName>,
     /// The databases for which a `scrimp undrain` in progress asks that this node becomes the primary.
     promotions: BTreeMap<AppName, Promotion>,
 }
@@ -257,6 +262,7 @@ impl Offering {
             apps: watch::Sender::default(),
             health: HealthChecks { targets: watch::Sender::default(), reports: reports_rx },
             drains: Drains::default(),
+            deleted_file: None,
             notices,
             published: Published::default(),
             deploys: watch::Sender::default(),
@@ -361,6 +367,7 @@ impl Offering {
         let last = self.apps.get();
         if last.containers != containers {
             Apps { containers: containers.clone(), ..last }.check_size()?;
+            self.update_deleted(&[], &containers);
             self.change_apps(|own| own.containers = containers);
         }
         Ok(())
@@ -514,7 +521,7 @@ impl Offering {
 
         set_state_times(&mut reports, &self.published.reports.get(), SystemTime::now());
         let workers = apps.workers.into_values().take(WORKERS_MAX).collect();
-        let offer = Offer { workers, query: apps.query, ..offer_of(&reports) };
+        let offer = Offer { workers, query: apps.query, deleted: apps.deleted, ..offer_of(&reports) };
         self.published.reports.send_replace(Arc::new(reports));
         self.gossip.set_offer(offer).await;
     }

@@ -40,6 +40,7 @@ mod deploy {
     mod graceful;
     mod notices;
     mod one_process;
+    mod own_site;
     mod program;
     mod several;
     mod upgrade;

@@ -82,13 +82,13 @@ pub(super) fn set<'a>(
             && site.route.pool.is_in_maintenance()
         {
             if now >= since + MAINTENANCE_MAX {
-                site_problems.push((MAINTENANCE, site.long_maintenance()));
+                site_problems.push((MAINTENANCE, site.long_maintenance(roster)));
             }
         } else if are_all_down && site.is_down(pools) {
             sites_by_dead_nodes.entry(down.clone()).or_default().push(site);
             reported_nodes.extend(down.into_iter().take(NAMES_MAX));
         } else {
-            site_problems.extend(site.diagnose(pools, &unreachable, now));
+            site_problems.extend(site.diagnose(roster, pools, &unreachable, now));
         }
     }
 
@@ -180,14 +180,46 @@ impl Site<'_> {
         (self.route.pool.is_last_resort && self.is_down(pools)).then_some(cause)
     }
 
-    fn long_maintenance(&self) -> Problem {
-        let node = self.route.nodes.first().map_or("its machine", |node| node.as_str());
-        self.problem(format!("{self} has been in maintenance for more than an hour"))
-            .with_remedy(format!("run `scrimp undrain` on {node}, or `scrimp remove --force` if that is gone for good"))
+    /// Returns one of this site's machines on which scrimp does not run. Only for such a machine may a hint suggest
+    /// `scrimp remove`, which would take all other sites of a running machine offline.
+    fn absent_node(&self, roster: &Roster) -> Option<&NodeName> {
+        let runs_on = |member: &Member, node| member.name.as_ref() == Some(node) && member.is_running();
+        self.route.nodes.iter().find(|node| !roster.members.iter().any(|member| runs_on(member, *node)))
+    }
+
+    fn long_maintenance(&self, roster: &Roster) -> Problem {
+        let remedy = match (self.absent_node(roster), self.route.nodes.first()) {
+            (Some(node), _) => {
+                format!("run `scrimp undrain` on {node}, or `scrimp remove --force` if that is gone for good")
+            }
+            (None, Some(node)) => format!("run `scrimp undrain` on {node}"),
+            (None, None) => "run `scrimp undrain` on its machine".to_owned(),
+        };
+        self.problem(format!("{self} has been in maintenance for more than an hour")).with_remedy(remedy)
+    }
+
+    /// Returns the hint for a site that has no ready backend.
+    fn no_backend_remedy(&self, roster: &Roster) -> String {
+        let is_offered = self.route.ends_at.is_none();
+        match (self.absent_node(roster), self.route.nodes.first()) {
+            (Some(node), _) if !is_offered => {
+                format!("start it on {node}, or run `scrimp remove --force {node}` if that is gone for good")
+            }
+            (None, Some(node)) if !is_offered => {
+                format!("{node} runs, but no longer offers it: check the configuration and the containers there")
+            }
+            _ => "run `scrimp status` on its machines, which `scrimp apps` lists".to_owned(),
+        }
     }
 
     /// Returns the most severe problem of this site, or `None` if it has none.
-    fn diagnose(&self, pools: &Pools, unreachable: &[Unreachable], now: Instant) -> Option<(Kind, Problem)> {
+    fn diagnose(
+        &self,
+        roster: &Roster,
+        pools: &Pools,
+        unreachable: &[Unreachable],
+        now: Instant,
+    ) -> Option<(Kind, Problem)> {
         let Route { pool, domain, .. } = self.route;
         let subject = match domain {
             Some(_) => format!("{self} does not respond: application {}", pool.app),
@@ -195,12 +227,7 @@ impl Site<'_> {
         };
 
         if pool.backends.is_empty() {
-            let remedy = match self.route.nodes.first() {
-                Some(node) if self.route.ends_at.is_some() => {
-                    format!("start it on {node}, or run `scrimp remove --force {node}` if that is gone for good")
-                }
-                _ => "run `scrimp status` on its machines, which `scrimp apps` lists".to_owned(),
-            };
+            let remedy = self.no_backend_remedy(roster);
             return Some((NO_BACKEND, self.problem(format!("{subject} has no ready backend")).with_remedy(remedy)));
         }
 

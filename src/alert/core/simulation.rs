@@ -66,6 +66,7 @@ struct World {
     /// The problems that every simulated balancer currently detects.
     problems: BTreeSet<Subject>,
     served: BTreeSet<SiteName>,
+    deleted: BTreeSet<SiteName>,
     attempts: Vec<Duration>,
     /// The time, the sender and the content of each message that has arrived.
     received: Vec<(Duration, usize, Message)>,
@@ -83,6 +84,7 @@ impl World {
             machines: (0..balancers).map(|_| Machine::default()).collect(),
             problems: BTreeSet::new(),
             served: BTreeSet::from(["web".to_owned().into()]),
+            deleted: BTreeSet::new(),
             attempts: Vec::new(),
             received: Vec::new(),
         };
@@ -201,6 +203,7 @@ impl World {
             is_ready: true,
             findings,
             served: self.served.clone(),
+            deleted: self.deleted.clone(),
             peers: peers.collect(),
         };
 
@@ -637,6 +640,21 @@ fn last_balancer_sends_when_the_webhook_is_back() {
     world.machines[1].is_offline = false;
     world.run(SECOND * 10);
     assert_eq!([world.told(&silent), world.told(&app("web"))], [[News::Problem]; 2]);
+}
+
+#[test]
+fn site_that_is_deleted_during_its_outage_causes_no_alert() {
+    let mut world = World::new(0, 1);
+    world.after = MINUTE * 5;
+    world.problems.insert(app("web"));
+    world.run(MINUTE * 2);
+
+    world.problems.clear();
+    world.deleted = std::mem::take(&mut world.served);
+    world.run(SECOND * 30);
+    world.deleted.clear();
+    world.run(MINUTE * 10);
+    assert_eq!(world.told(&app("web")), []);
 }
 
 #[test]

@@ -212,7 +212,8 @@ impl Core {
     pub(super) fn set_offer(&mut self, now: Instant, mut offer: Offer) {
         offer.apps.sort();
         let (apps, states): (Vec<App>, Vec<_>) = offer.apps.into_iter().unzip();
-        let apps = Apps::Inline(Catalog { apps, workers: offer.workers, query: offer.query });
+        let deleted = (!offer.deleted.is_empty()).then_some(offer.deleted);
+        let apps = Apps::Inline(Catalog { apps, workers: offer.workers, query: offer.query, deleted });
         if self.record.apps == apps && self.record.states == states {
             return;
         }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::deleted::Deletions;
 use super::destination::{CHOOSE_PORT, Refusal};
 use super::local_ports::LocalPorts;
 use super::{
@@ -168,6 +169,7 @@ pub(super) struct RouteBuilder<'a> {
     known: BTreeMap<RouteKey, &'a Route>,
     /// The old and new programs of the deploys that are being watched.
     watched: &'a [ProgramPair],
+    deletions: &'a Deletions<'a>,
     inputs: &'a PoolInputs,
     now: Instant,
     /// The distinct pools that each application had in the previous computation of the pools.
@@ -191,6 +193,7 @@ impl<'a> RouteBuilder<'a> {
     pub(super) fn new(
         last: &'a Pools,
         known: BTreeMap<RouteKey, &'a Route>,
+        deletions: &'a Deletions<'a>,
         claims: &BTreeMap<RouteKey, Claims>,
         watched: &'a [ProgramPair],
         inputs: &'a PoolInputs,
@@ -214,6 +217,7 @@ impl<'a> RouteBuilder<'a> {
             last,
             known,
             watched,
+            deletions,
             inputs,
             now,
             last_pools,
@@ -418,17 +422,19 @@ impl<'a> RouteBuilder<'a> {
         }
 
         // All remaining backends are drained. If that is because the last serving backend has disappeared, it is an
-        // outage and not planned maintenance, unless the user has removed the missing machines from the cluster.
-        let is_outage = last
-            .is_some_and(|last| last.nodes.difference(&claim.names).any(|gone| !self.inputs.removed.contains(gone)));
+        // outage and not planned maintenance, unless the user has removed the missing machines from the cluster, or has
+        // deleted the application there.
+        let expected = last.map(|last| self.deletions.remaining_nodes(last)).unwrap_or_default();
+        let is_outage = expected.difference(&claim.names).any(|gone| !self.inputs.removed.contains(gone));
         if is_outage { None } else { Some(self.now) }
     }
 
     /// Returns the known routes that may stay although no member claims them: their members may have left, or not be
     /// known yet.
     ///
-    /// A route cannot stay if it has expired, if one of its nodes still offers the application, or if the offer of one
-    /// of its backends is refused. A TCP or UDP route stays only if it had no backend or is in maintenance.
+    /// A route cannot stay if it has expired or was deleted, if one of its nodes still offers the application, or if
+    /// the offer of one of its backends is refused. A TCP or UDP route stays only if it had no backend or is in
+    /// maintenance.
     pub(super) fn orphans(&self) -> Vec<&'a Route> {
         let now = self.now;
         let refused: HashSet<_> = self.refused.iter().map(|refused| (&refused.app, refused.node)).collect();
@@ -438,6 +444,7 @@ impl<'a> RouteBuilder<'a> {
             let is_refused = |node| refused.contains(&(app, node));
             route.nodes.iter().any(|node| self.claimants.contains(&(app.clone(), node.clone())))
                 || route.pool.all_backends().any(|backend| is_refused(backend.node))
+                || self.deletions.covers(route)
         };
 
         let may_stay = |route: &Route| {
@@ -543,8 +550,8 @@ impl<'a> RouteBuilder<'a> {
 
         // Drop the route at once if it was already waiting for its nodes, and the user has now removed all of them from
         // the cluster.
-        let removed = &self.inputs.removed;
-        let nodes = if removed.is_empty() { Arc::clone(&route.nodes) } else { Arc::new(&*route.nodes - removed) };
+        let remaining = &self.deletions.remaining_nodes(route) - &self.inputs.removed;
+        let nodes = if remaining == *route.nodes { Arc::clone(&route.nodes) } else { Arc::new(remaining) };
         let are_all_removed = nodes.is_empty() && !route.nodes.is_empty();
         if are_all_removed && route.ends_at.is_some() {
             return;

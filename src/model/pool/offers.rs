@@ -398,6 +398,14 @@ impl OfferReader<'_> {
         if app.is_internal() {
             join(self.internal.entry(app.name.clone()).or_default());
         }
+
+        // A deleted application claims no route while it finishes its last requests. The route would have no backend,
+        // so new requests would wait for one, and the status would report an outage.
+        let is_deleted = member.offer.as_ref().is_some_and(|offer| offer.deleted.contains(&app.name));
+        if is_deleted && !may_serve {
+            return;
+        }
+
         for (host, path) in claimed_routes(app) {
             match self.check_host(offered, host.as_ref()) {
                 Ok(()) => join(self.claim(app, host, path)),

@@ -1,6 +1,7 @@
 //! Nodes and helpers for the tests of pools.
 
 mod access;
+mod deleted;
 mod endpoints;
 mod known;
 mod limited;
@@ -34,6 +35,7 @@ struct Node {
     /// The domains that the node's credential (pass) allows it to serve. `None` if it is unrestricted.
     domains: Option<&'static [&'static str]>,
     apps: Vec<(App, AppState)>,
+    deleted: Vec<AppName>,
 }
 
 fn node(id: u8, apps: &[App]) -> Node {
@@ -49,6 +51,7 @@ fn node(id: u8, apps: &[App]) -> Node {
         is_behind_nat: false,
         domains: None,
         apps: apps.iter().map(|app| (app.clone(), AppState::Ready)).collect(),
+        deleted: Vec::new(),
     }
 }
 
@@ -63,7 +66,7 @@ impl Node {
             distance: self.distance,
             pass: Some(Arc::new(self.pass())),
             is_behind_nat: self.is_behind_nat,
-            offer: Some(Arc::new(Offer::new(self.apps.clone()))),
+            offer: Some(Arc::new(Offer { deleted: self.deleted.clone(), ..Offer::new(self.apps.clone()) })),
             ..Member::new(NodeId(self.id), SocketAddr::new(self.ip, 7377))
         }
     }

@@ -102,7 +102,10 @@ impl Backend {
             (_, Some(other)) if other.site.name != site => Err(IN_PROGRESS.to_owned()),
             (DeployStep::Prepare, _) => self.prepare(&site, limit).await.inspect_err(|_| self.deployment = None),
             (DeployStep::DryRun, Some(deployment)) => self.dry_run(deployment).await,
-            (DeployStep::Apply, Some(deployment)) => self.apply_candidate(&deployment, watch).await,
+            (DeployStep::Apply, Some(deployment)) => {
+                self.announce_candidate(&deployment).await;
+                self.apply_candidate(&deployment, watch).await
+            }
             (DeployStep::DryRun | DeployStep::Apply, None) => {
                 Err("the backend has started again in the meantime".to_owned())
             }
@@ -161,6 +164,13 @@ impl Backend {
 
         self.set_uses(change.listeners);
         Ok(if is_same { UNCHANGED } else { "" }.to_owned())
+    }
+
+    /// Tells the balancers which applications the new site file of a deploy deletes, before any of them drains.
+    async fn announce_candidate(&self, deployment: &Deployment) {
+        if let Ok(new) = self.read_site(&deployment.site) {
+            self.offering.announce_deletions(&self.offering.apps(), &new.apps).await;
+        }
     }
 
     /// Applies the new site file of a deploy: restarts the programs whose settings have changed, and then applies the
@@ -255,7 +265,7 @@ impl Backend {
     /// back, and one for each application that a balancer refuses. A failure stays in the status until a reload or a
     /// deploy succeeds.
     async fn finish(&mut self, site: &SiteName, step: DeployStep, limit: Duration) -> Result<String, String> {
-        self.deployment = None;
+        let candidate = self.deployment.take().and_then(|deployment| self.read_site(&deployment.site).ok());
 
         if step == DeployStep::Finish {
             let saved = self.read(Reread::File { running: &self.node.config, site: Some(site) });
@@ -263,6 +273,11 @@ impl Backend {
             self.adopt_sites(&saved);
         }
         let config = self.node.config.clone();
+
+        // A rollback deletes the applications that the candidate has added, and restores those that it has deleted.
+        let mut offered = self.offering.apps();
+        offered.extend(candidate.into_iter().flat_map(|candidate| candidate.apps));
+        self.offering.announce_deletions(&offered, &config.apps).await;
         self.wait_for_programs(site).await?;
 
         // Restart the running programs of the site that differ from `config`. `apply` starts the missing ones below.

@@ -68,7 +68,7 @@ fn record() -> Record {
         holder: Holder::of(&keyring()),
         deploys: Deploys { watched, last: Some(last), misses_floating: true },
         states: vec![Ready, Starting, Draining, Busy, Finishing, Pausing, Closing],
-        apps: Apps::Inline(Catalog { apps, workers, query: None }),
+        apps: Apps::Inline(Catalog { apps, workers, query: None, deleted: None }),
         ..Record::new(NodeId(7), parse("lb"), Role::Balancer)
     }
 }

@@ -35,10 +35,13 @@ ends_with 1 'step `migrate` has failed' deploy bad
 ends_with 1 'step `restart` has failed' scrimp deploy shop /srv/bad --variables - < /root/bad.env
 if grep -r wrong-password /etc/scrimp /run/scrimp-deploy; then false; fi
 
-echo "== a worker that exits puts back the program before it"
+echo "== a worker that exits puts back the program before it, even while another site's file is broken"
 anew
+echo '[broken' > /etc/scrimp/sites.d/other.toml
 echo 'exit 3' > /srv/bad/jobs.sh
 ends_with 1 'The migration ran, and is not undone' deploy bad
+grep 'shop is as it was before' /tmp/said
+rm /etc/scrimp/sites.d/other.toml
 runs_only good
 [ "$(files)" = "$before" ]
 ends_with 0 '^shop: unchanged$' deploy good
@@ -68,10 +71,3 @@ runs_only next
 echo "== the rules of one release never apply to another"
 sed -i 's#/srv/next#/srv/good#' /etc/scrimp/sites.d/shop.toml
 ends_with 1 'runs another release than its site has' scrimp reload
-
-echo "== delete"
-scrimp delete shop
-[ -z "$(ls -A /etc/scrimp/sites.d; pgrep -u shop || true)" ]
-ends_with 0 '^shop: unchanged$' scrimp delete shop
-: > /etc/scrimp/sites.d/shop.toml
-ends_with 0 '^shop: deleted$' scrimp delete shop

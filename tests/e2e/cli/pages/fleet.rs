@@ -104,8 +104,23 @@ fn script_deploys_to_two_backends_and_to_a_replacement() {
 #[test]
 #[ignore = "interop: needs root for systemd"]
 fn refused_or_failed_deploy_leaves_the_old_site() {
-    run(&shop(1), WEB, include_str!("failed_deploys.sh"));
+    let lab = shop(1);
+    run(&lab, WEB, include_str!("failed_deploys.sh"));
+
+    // Deleting the site sends no alert. One about the site would arrive before that of the later drill.
+    run(&lab, LB, "wait_for 'scrimp status > /tmp/said'; collect_alerts");
+    run(&lab, WEB, DELETE);
+    run(&lab, LB, "scrimp status; scrimp add drill --app drill:8099,domain=drill.internal,backend=127.0.0.1");
+    let alerts = run(&lab, LB, "wait_for 'grep -q drill.internal /tmp/alerts'; cat /tmp/alerts");
+    assert!(alerts.lines().count() == 1 && !alerts.contains(DOMAIN), "{alerts}");
 }
+
+const DELETE: &str = r#"
+scrimp delete shop
+[ -z "$(ls -A /etc/scrimp/sites.d; pgrep -u shop || true)" ]
+ends_with 0 '^shop: unchanged$' scrimp delete shop
+: > /etc/scrimp/sites.d/shop.toml
+ends_with 0 '^shop: deleted$' scrimp delete shop"#;
 
 /// The steps of a deploy. Each has a pattern for a line of the deploy's output or of its strace log, and the number of
 /// the `rename` call that completes the step.

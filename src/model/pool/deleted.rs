@@ -1,0 +1,71 @@
+//! Tells a deleted site from an outage.
+//!
+//! A route can vanish from a running node by accident: its container has crashed, or its file is lost. So a route
+//! counts as deleted only if its nodes say so, in [`Offer::deleted`](crate::app::Offer::deleted).
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::time::{Duration, Instant};
+
+use super::{Pools, Route};
+use crate::member::Roster;
+use crate::name::{AppName, NodeName};
+
+/// How long [`Pools::deleted_sites`] lists a site at least. The alerts read that list once a second.
+const LISTED_FOR: Duration = Duration::from_secs(30);
+
+/// Maximum length of [`Pools::deleted_sites`].
+const LISTED_MAX: usize = 1024;
+
+/// The applications that the nodes of a roster have deleted.
+pub(super) struct Deletions<'a> {
+    by_node: HashSet<(&'a AppName, &'a NodeName)>,
+    /// The applications from service discovery that this balancer has deleted from its own configuration.
+    listed: HashSet<&'a AppName>,
+}
+
+impl<'a> Deletions<'a> {
+    /// Collects the deletions from the latest process of each node. `last` are the previous pools.
+    pub(super) fn new(roster: &'a Roster, last: &'a Pools) -> Self {
+        let mut by_node = HashSet::new();
+        for member in roster.last_runs() {
+            if let (Some(node), Some(offer)) = (&member.name, &member.offer) {
+                by_node.extend(offer.deleted.iter().map(|app| (app, node)));
+            }
+        }
+
+        let own_offer = roster.this_node().and_then(|me| me.offer.as_ref());
+        let is_deleted_here = |app: &&AppName| own_offer.is_some_and(|offer| offer.deleted.contains(app));
+        let listed = last.listed.iter().map(|listed| &listed.app.name).filter(is_deleted_here).collect();
+
+        Self { by_node, listed }
+    }
+
+    /// Whether `node` has deleted `app`.
+    pub(super) fn has(&self, app: &AppName, node: &NodeName) -> bool {
+        self.by_node.contains(&(app, node))
+    }
+
+    /// Whether the application of `route` was deleted everywhere that it came from.
+    pub(super) fn covers(&self, route: &Route) -> bool {
+        let app = &route.pool.app;
+        let is_deleted_on_all_nodes = !route.nodes.is_empty() && route.nodes.iter().all(|node| self.has(app, node));
+        is_deleted_on_all_nodes || self.listed.contains(app)
+    }
+
+    /// Returns the nodes of `route` that have not deleted its application.
+    pub(super) fn remaining_nodes(&self, route: &Route) -> BTreeSet<NodeName> {
+        route.nodes.iter().filter(|node| !self.has(&route.pool.app, node)).cloned().collect()
+    }
+
+    /// Returns the next value of [`Pools::deleted_sites`]: the recent entries of `last`, and its routes that are
+    /// deleted now.
+    pub(super) fn recent_sites(&self, last: &Pools, now: Instant) -> BTreeMap<String, Instant> {
+        let mut sites = last.deleted_sites.clone();
+        sites.retain(|_, deleted_at| now < *deleted_at + LISTED_FOR);
+
+        let room = LISTED_MAX.saturating_sub(sites.len());
+        let deleted = last.routes.iter().filter(|route| self.covers(route)).take(room);
+        sites.extend(deleted.map(|route| (route.site_name(), now)));
+        sites
+    }
+}

@@ -1,0 +1,50 @@
+//! Tests that the routes of a deleted application end at once, and that no other route does.
+
+use super::*;
+
+fn shop() -> App {
+    app("shop", &["shop.example"], "/")
+}
+
+fn deleting_shop(node: Node) -> Node {
+    Node { deleted: vec![shop().name], ..node }
+}
+
+#[test]
+fn route_ends_when_its_deleted_application_stops_serving() {
+    let first = pools(&[node(1, &[shop()])]);
+    let deleting = deleting_shop(node(1, &[shop()]));
+    assert_eq!(served(&next(&first, std::slice::from_ref(&deleting)), "shop.example", "/"), "shop 1");
+
+    let draining = next(&first, &[deleting.with(AppState::Draining)]);
+    assert_eq!(served(&draining, "shop.example", "/"), "nobody");
+    assert_eq!(draining.endpoints.len(), 1, "the drain must still count the open requests");
+    assert!(draining.deleted_sites.contains_key("shop.example"));
+}
+
+#[test]
+fn route_stays_unless_each_of_its_nodes_has_deleted_it() {
+    let first = pools(&[node(1, &[shop()]), node(2, &[shop()])]);
+    let deleted = |id| deleting_shop(node(id, &[]));
+    assert_eq!(served(&next(&first, &[deleted(1), deleted(2)]), "shop.example", "/"), "nobody");
+
+    let crashed = node(2, &[shop()]).is(MemberState::Down);
+    let stopped = node(2, &[shop()]).is(MemberState::Left);
+    let without_its_file = node(2, &[]);
+    for second in [crashed, stopped, without_its_file] {
+        let after = next(&first, &[deleted(1), second, deleted(3)]);
+        assert_eq!(served(&after, "shop.example", "/"), "shop");
+        assert!(after.deleted_sites.is_empty());
+    }
+}
+
+#[test]
+fn deleting_the_last_serving_backend_starts_the_maintenance_of_a_drained_one() {
+    let mut drained = shop();
+    drained.settings_mut().stays_drained = true;
+    let drained = node(1, &[drained]).with(AppState::Draining);
+
+    let first = pools(&[drained.clone(), node(2, &[shop()])]);
+    let after = next(&first, &[drained, deleting_shop(node(2, &[]))]);
+    assert!(found(&after, "shop.example", "/").unwrap().is_in_maintenance());
+}

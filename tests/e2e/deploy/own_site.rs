@@ -1,0 +1,284 @@
+//! `scrimp deploy`, `add`, `delete` and `restart` change only their own site, and a deleted site is no outage.
+
+use std::fs;
+use std::net::{SocketAddr, TcpStream};
+use std::path::PathBuf;
+use std::process::Command;
+
+use support::node::{Cluster, Node, http_get};
+use support::recorder::{Recorder, Step};
+use support::{Origin, PATIENCE, Wire, eventually, eventually_within, ok, require};
+
+/// The user `ann` with the password `secret`, and with another one.
+const USERS: &str = "ann:$2b$04$X6AGMGslU8.PBZsrm9ARQOsjnhUsCUwNBOgeI1/sIKy8PyuV3W4wC\n";
+const EDITED_USERS: &str = "ann:$2b$04$lq0gJVYqlL/1EebQzLHG.u6iuoQuu2yjiOeLOdL/45CzfiK2UvRke\n";
+const LOGIN: &str = "authorization: Basic YW5uOnNlY3JldA==";
+
+/// A line that closes an application to the tests' requests.
+const CLOSED: &str = "clients = ['10.9.9.9']\n";
+
+/// A machine whose nodes and commands have a temporary directory as `/etc`. It has no services and no users.
+struct Machine {
+    cluster: Cluster,
+    etc: PathBuf,
+}
+
+impl Machine {
+    fn new(main_file: &str) -> Self {
+        require::sandbox();
+        let cluster = Cluster::new();
+        let machine = Self { etc: cluster.path("etc"), cluster };
+
+        fs::create_dir_all(machine.path("sites.d")).unwrap();
+        fs::copy(&machine.cluster.key, machine.path("cluster.key")).unwrap();
+        machine.write("scrimp.toml", main_file);
+        machine
+    }
+
+    /// Returns the path of a file in `/etc/scrimp`, as the test sees it.
+    fn path(&self, file: &str) -> PathBuf {
+        self.etc.join("scrimp").join(file)
+    }
+
+    fn write(&self, file: &str, text: &str) {
+        fs::write(self.path(file), text).unwrap();
+    }
+
+    fn edit(&self, file: &str, change: impl FnOnce(String) -> String) {
+        self.write(file, &change(fs::read_to_string(self.path(file)).unwrap()));
+    }
+
+    /// Starts a node that reads `/etc/scrimp`, and that the commands find at its default socket.
+    fn start(&mut self, role: &str, name: &str) -> Node {
+        // The script drops the two arguments `--config FILE`, which follow the role.
+        let script = r#"mount --bind "$0" /etc && program=$1 role=$2 && shift 4 && exec "$program" "$role" "$@""#;
+        let etc = self.etc.to_str().unwrap();
+        self.cluster.under = ["unshare", "--mount", "sh", "-c", script, etc].map(str::to_owned).into();
+
+        fs::create_dir_all(format!("/run/scrimp-{role}")).unwrap();
+        let for_test = format!("unix:{}", self.cluster.path(&format!("{name}.sock")).display());
+        let default = format!("unix:/run/scrimp-{role}/scrimp.sock");
+        let node = self.cluster.start(role, name, "", &["--admin", &for_test, "--admin", &default]);
+
+        self.cluster.under.clear();
+        node.wait_ready();
+        node
+    }
+
+    /// Runs a command of scrimp on the machine, checks its exit status, and returns its output.
+    #[track_caller]
+    fn expect(&self, words: &str, status: i32) -> String {
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", r#"mount --bind "$0" /etc && exec "$@""#]).arg(&self.etc);
+        let output = command.arg(support::program()).args(words.split(' ')).output().unwrap();
+
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert_eq!(output.status.code(), Some(status), "{words}: {text}");
+        text
+    }
+}
+
+/// Returns the table of an application at the domain `NAME.test`.
+fn app(name: &str, port: u16, more: &str) -> String {
+    format!("[[app]]\nname = '{name}'\nport = {port}\ndomains = ['{name}.test']\n{more}")
+}
+
+/// Creates a release of the site `shop` whose program responds with the release's name, and returns its directory.
+fn release(name: &str, more: &str) -> String {
+    let directory = format!("/run/shop/{name}");
+    let command = format!("exec {} demo-app --listen 127.0.0.1:$PORT --name {name}", support::program());
+    let program = format!("[[program]]\nname = 'shop'\ncommand = ['sh', '-c', '{command}']\n");
+    let app = "[[app]]\nname = 'shop'\nport = 'auto'\ndomains = ['shop.test']\n";
+
+    fs::create_dir_all(&directory).unwrap();
+    fs::write(format!("{directory}/scrimp.toml"), format!("{program}{app}{more}")).unwrap();
+    directory
+}
+
+/// Returns the status with which a balancer responds to `ann` for the domain `NAME.test`.
+fn status(balancer: SocketAddr, name: &str) -> u16 {
+    let mut wire = Wire::new(TcpStream::connect(balancer).unwrap());
+    wire.send(format!("GET / HTTP/1.1\r\nhost: {name}.test\r\n{LOGIN}\r\n\r\n"));
+    wire.response().status()
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn commands_apply_no_pending_edit_of_another_file() {
+    let origin = Origin::named("other");
+    let port = origin.port();
+    let mut machine = Machine::new(&app("main", port, CLOSED));
+    machine.write("users", USERS);
+    machine.write("sites.d/blog.toml", &app("blog", port, CLOSED));
+    machine.write("sites.d/listed.toml", &app("listed", port, &format!("backends = ['127.0.0.1']\n{CLOSED}")));
+    machine.write("sites.d/wiki.toml", &app("wiki", port, "users = '/etc/scrimp/users'\n"));
+    machine.write("sites.d/old.toml", &app("old", port, ""));
+    let lb = machine.start("lb", "lb");
+    let backend = machine.start("backend", "web");
+    lb.wait_alive(&["lb", "web"]);
+    lb.wait_ready_backends("old", 1);
+
+    let address = SocketAddr::from(([127, 0, 0, 1], 80));
+    let others = || ["main", "blog", "listed", "wiki", "old", "new"].map(|name| status(address, name));
+    let unchanged = [403, 403, 403, 200, 200, 404];
+    eventually("the sites are served", || others() == unchanged);
+
+    // Edit, add and delete files, and do not reload.
+    for file in ["scrimp.toml", "sites.d/blog.toml", "sites.d/listed.toml"] {
+        machine.edit(file, |text| text.replace(CLOSED, ""));
+    }
+    machine.write("users", EDITED_USERS);
+    machine.write("sites.d/new.toml", &app("new", port, ""));
+    fs::remove_file(machine.path("sites.d/old.toml")).unwrap();
+
+    let add = format!("add docs --app docs:{port},domain=docs.test,users=/etc/scrimp/users");
+    for command in [&format!("deploy shop {}", release("v1", "")), &add, "delete docs"] {
+        machine.expect(command, 0);
+        assert_eq!(others(), unchanged, "after {command}");
+    }
+    for node in [&lb, &backend] {
+        node.wait_problem(&["has changed, but this node has not read it again"]);
+    }
+
+    // A site must fit both the files on disk and the configuration that runs.
+    assert!(machine.expect(&format!("add other --app new:{port},domain=a.test"), 78).contains("is taken"));
+    assert!(machine.expect(&format!("add other --app old:{port},domain=a.test"), 78).contains("`scrimp reload`"));
+
+    // Broken files block neither a deploy nor its rollback. The rollback does not apply the site's own edit either.
+    let broken = ["scrimp.toml", "sites.d/blog.toml", "users"];
+    for file in broken {
+        machine.edit(file, |text| text + "[broken\n");
+    }
+    machine.edit("sites.d/shop.toml", |text| text.replace("domains =", &format!("{CLOSED}domains =")));
+    let failing = release("v2", "[[program]]\nname = 'jobs'\ncommand = ['false']\n");
+    let output = machine.expect(&format!("deploy shop {failing} -- true"), 1);
+    assert!(output.contains("shop is as it was before") && output.contains("sites.d/blog.toml:"), "{output}");
+    let (code, page) = http_get(address, "shop.test", "/").unwrap();
+    assert!(code == 200 && page.contains("v1"), "{code} {page}");
+    assert_eq!(others(), unchanged, "after the rollback");
+
+    for command in ["restart shop", "delete shop"] {
+        machine.expect(command, 0);
+        assert_eq!(others(), unchanged, "after {command}");
+    }
+
+    // A reload applies all edits.
+    for file in broken {
+        machine.edit(file, |text| text.replace("[broken\n", ""));
+    }
+    machine.expect("reload", 0);
+    let expected = [("main", 200), ("blog", 200), ("listed", 200), ("wiki", 401), ("new", 200)];
+    eventually("the edits are in use", || expected.iter().all(|(name, code)| status(address, name) == *code));
+}
+
+/// Returns the settings with which a balancer sends its alerts to `webhook` after 1 s.
+fn alerts_to(webhook: &Recorder) -> String {
+    format!("[lb.alerts]\nwebhook = 'http://{}/'\nafter = '1s'\n", webhook.address)
+}
+
+/// Waits for an alert that mentions `text`, and returns all alerts so far.
+#[track_caller]
+fn wait_for_alert(webhook: &Recorder, text: &str) -> String {
+    let all = || {
+        let bodies = webhook.requests().into_iter().map(|request| request.message.body);
+        String::from_utf8_lossy(&bodies.collect::<Vec<_>>().concat()).into_owned()
+    };
+    eventually_within(PATIENCE * 2, text, all, || Some(all()).filter(|all| all.contains(text)))
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn deleted_site_is_no_outage_on_any_balancer() {
+    let webhook = Recorder::named("ok");
+    let origin = Origin::named("other");
+    let (slow, gate) = Recorder::gated(|request, wait| match request.target() {
+        "/slow" => vec![Step::Body, wait, Step::send(ok("late"))],
+        _ => Step::respond(ok("docs")),
+    });
+    let mut machine = Machine::new("");
+    machine.write("sites.d/blog.toml", &app("blog", origin.port(), ""));
+    machine.write("sites.d/docs.toml", &app("docs", slow.address.port(), ""));
+
+    let addresses = [1, 2].map(|number| SocketAddr::from(([127, 0, 1, number], 80)));
+    let start_balancer = |machine: &Machine, index: usize| {
+        let node = machine.cluster.balancer_at(addresses[index].ip(), &format!("lb{index}"), &alerts_to(&webhook), &[]);
+        node.wait_ready_backends("blog", 1);
+        node
+    };
+    let mut backend = machine.start("backend", "web");
+    let lb = start_balancer(&machine, 0);
+    let mut absent = start_balancer(&machine, 1);
+
+    // A first deploy that fails leaves no outage either.
+    let failing = "[[program]]\nname = 'jobs'\ncommand = ['false']\n";
+    machine.expect(&format!("deploy shop {}", release("v1", failing)), 1);
+    eventually("the rollback has removed the route", || status(addresses[0], "shop") == 404);
+
+    machine.expect(&format!("deploy shop {}", release("v2", "")), 0);
+    absent.wait_ready_backends("shop", 1);
+    absent.end();
+
+    // An open request finishes during the delete.
+    std::thread::scope(|scope| {
+        let request = scope.spawn(|| http_get(addresses[0], "docs.test", "/slow").unwrap());
+        eventually("the request has arrived", || slow.requests().iter().any(|request| request.target() == "/slow"));
+        let delete = scope.spawn(|| machine.expect("delete docs", 0));
+        eventually("the site drains", || backend.log().contains("draining: the balancers have"));
+        gate.open();
+        assert_eq!(request.join().unwrap(), (200, "late".to_owned()));
+        delete.join().unwrap();
+    });
+    machine.expect("delete shop", 0);
+    lb.wait_in_use();
+    assert_eq!(["shop", "docs"].map(|name| status(addresses[0], name)), [404, 404]);
+
+    // The second balancer has saved both routes, and returns only after the backend has restarted.
+    backend.end();
+    let _backend = machine.start("backend", "web");
+    let returned = start_balancer(&machine, 1);
+    assert_eq!(["shop", "docs"].map(|name| status(addresses[1], name)), [404, 404]);
+
+    // A site whose file is lost has an outage, even if a site of that name was deleted before.
+    machine.expect(&format!("add docs --app lost:{},domain=lost.test", origin.port()), 0);
+    machine.expect("delete docs", 0);
+    machine.write("sites.d/docs.toml", &app("lost", origin.port(), ""));
+    machine.expect("reload", 0);
+    for balancer in [&lb, &returned] {
+        balancer.wait_ready_backends("lost", 1);
+    }
+    fs::remove_file(machine.path("sites.d/docs.toml")).unwrap();
+    machine.expect("reload", 0);
+
+    for balancer in [&lb, &returned] {
+        balancer.wait_problem(&["lost.test does not respond", "web runs, but no longer offers it"]);
+        let problems = balancer.problems();
+        assert!(["shop", "docs", "remove --force"].iter().all(|word| !problems.contains(word)), "{problems}");
+    }
+    let alerts = wait_for_alert(&webhook, "lost.test");
+    assert!(!alerts.contains("shop") && !alerts.contains("docs"), "{alerts}");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn deleted_site_of_a_balancer_is_no_outage() {
+    let webhook = Recorder::named("ok");
+    let origin = Origin::named("other");
+    let port = origin.port();
+    let mut machine = Machine::new(&alerts_to(&webhook));
+    machine.write("sites.d/lost.toml", &app("lost", port, ""));
+    let lb = machine.start("lb", "lb");
+
+    let address = SocketAddr::from(([127, 0, 0, 1], 80));
+    for (name, more) in [("local", ""), ("listed", ",backend=127.0.0.1")] {
+        machine.expect(&format!("add {name} --app {name}:{port},domain={name}.test{more}"), 0);
+        lb.wait_ready_backends(name, 1);
+        machine.expect(&format!("delete {name}"), 0);
+        lb.wait_in_use();
+        assert_eq!(status(address, name), 404);
+    }
+
+    fs::remove_file(machine.path("sites.d/lost.toml")).unwrap();
+    machine.expect("reload", 0);
+    let alerts = wait_for_alert(&webhook, "lost.test");
+    assert!(!alerts.contains("local.test") && !alerts.contains("listed.test"), "{alerts}");
+}
