@@ -23,8 +23,9 @@ mod world;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::sync::Mutex;
 use std::time::Duration;
-use std::{env, thread};
+use std::{env, iter, thread};
 
 use changes::{Change, Quality};
 use checks::{Attempt, Ending};
@@ -33,6 +34,10 @@ use release::Release;
 use support::{short_or_full, test_seed};
 use visitor::Visitor;
 use world::{Exit, World};
+
+/// The number of clusters that run at once for each core. One takes up to 15 % of a core without optimization. On an
+/// overloaded machine, a reload of HAProxy can miss the deadline of a deploy.
+const CLUSTERS_PER_CORE: usize = 4;
 
 /// How long the visitor stays after a command, so that it sees a configuration that a balancer loads late.
 const AFTERMATH: Duration = Duration::from_secs(1);
@@ -181,6 +186,19 @@ fn run(plan: &Plan) -> Vec<Record> {
     records
 }
 
+/// Runs the plans in parallel, and returns the records of all their steps.
+fn run_all(plans: &[Plan]) -> Vec<Record> {
+    let waiting = Mutex::new(plans.iter());
+    let next = || waiting.lock().unwrap().next();
+    let work = || iter::from_fn(next).flat_map(run).collect::<Vec<_>>();
+
+    let thread_count = CLUSTERS_PER_CORE * thread::available_parallelism().unwrap().get();
+    thread::scope(|scope| {
+        let threads: Vec<_> = (0..thread_count).map(|_| scope.spawn(work)).collect();
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+    })
+}
+
 /// Prints the number of commands for each exit status, by each property of a step.
 fn print_tally(records: &[Record]) {
     let mut tally = BTreeMap::<String, BTreeMap<i32, usize>>::new();
@@ -213,10 +231,7 @@ fn random_deploys_keep_the_site_working() {
     };
 
     world::share_programs();
-    let records: Vec<Record> = thread::scope(|scope| {
-        let clusters: Vec<_> = plans.iter().map(|plan| scope.spawn(|| run(plan))).collect();
-        clusters.into_iter().flat_map(|cluster| cluster.join().unwrap()).collect()
-    });
+    let records = run_all(&plans);
 
     for Record { setup, step, exit, .. } in &records {
         println!("{setup}: {step}: {exit}");

@@ -9,8 +9,8 @@ use super::changes::{self, Change, Quality};
 
 /// The number of steps of each of the 16 clusters in the long tier, which makes 304 in all.
 const FULL_STEPS: usize = 19;
-/// The number of steps of each of the 5 clusters in `tests/run`.
-const SHORT_STEPS: usize = 3;
+/// The number of steps of each of the 6 clusters in `tests/run`.
+const SHORT_STEPS: usize = 2;
 
 /// The kind of a site.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl Setup {
     }
 
     /// Returns the first step of this cluster, if it has a fixed one. These are the deploys that a short run must not
-    /// miss, because each can break a whole site while it passes the health check.
+    /// miss. Five can break a site while it passes the health check. The last one must succeed.
     fn first_step(self) -> Option<Step> {
         let deploy = |quality, text| Some(Step::deploy(Change::find(quality, text)));
         match (self.kind, self.balancers) {
@@ -47,6 +47,7 @@ impl Setup {
             (Kind::Php, [Nginx, Haproxy]) => deploy(Quality::Broken, changes::REDIRECT_TO_ITSELF),
             (Kind::AutoPort, [Proxy, Proxy]) => deploy(Quality::Wrong, changes::UNKNOWN_CANONICAL),
             (Kind::FixedPort, [Proxy, Nginx]) => deploy(Quality::Broken, changes::MISSING_CART),
+            (Kind::Php, [Proxy, Haproxy]) => Some(Step { fault: Some(Fault::Down(0)), ..Step::deploy(Change::NONE) }),
             _ => None,
         }
     }

@@ -81,7 +81,6 @@ impl Release {
         fs::create_dir_all(self.directory.join("public/about")).unwrap();
         self.write_file("scrimp.toml", &self.site_file());
         self.write_file("visitor.users", &format!("visitor:{PASSWORD_HASH}\n"));
-        self.write_file("other.users", &format!("other:{PASSWORD_HASH}\n"));
         self.write_file("staging.env", "TENANT=unknown\n");
         self.write_code();
 

@@ -26,6 +26,7 @@ pub(super) const ROUTES: [&str; 6] =
     ["* / 200", "* /cart 200", "* /about 301 /about/", "* /about/ 200", "* /about/team 200", "* * 404"];
 
 pub(super) const PHP: &str = r"<?php
+ini_set('display_errors', '0');
 $lines = fn($name) => file(__DIR__ . '/../' . $name, FILE_IGNORE_NEW_LINES);
 $host = explode(':', $_SERVER['HTTP_HOST'])[0];
 $path = $_SERVER['REQUEST_URI'];

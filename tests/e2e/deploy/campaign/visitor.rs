@@ -26,7 +26,7 @@ const HEADERS: &str =
 /// The number of requests after which the visitor takes redirects for a loop.
 const REQUESTS_MAX: usize = 10;
 /// The delay between two visits at one balancer.
-const PAUSE: Duration = Duration::from_millis(100);
+const PAUSE: Duration = Duration::from_millis(150);
 
 /// A URL at one balancer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub(super) enum Outcome {
     Loaded(Option<usize>),
     /// The URL, or a redirect from it, is outside of the site's `domains` and `path`.
     Elsewhere,
-    /// A balancer has applied `users`, `clients` or `rate`, and responded with this status.
+    /// A balancer has applied `clients` or `rate`, and responded with this status.
     Denied(u16),
     /// The requests of the visit, and what went wrong in the last one.
     Failed(String),
@@ -162,7 +162,7 @@ impl<'a> Visitor<'a> {
             match (response.status(), response.field("location")) {
                 (200..=299, _) => return Outcome::Loaded(release),
                 (300..=399, Some(location)) => follow(location, &mut host, &mut path),
-                (status @ (401 | 403 | 429), _) if release.is_none() => return Outcome::Denied(status),
+                (status @ (403 | 429), _) if release.is_none() => return Outcome::Denied(status),
                 (status, _) => return failed(&format!("status {status}")),
             }
         }
