@@ -82,6 +82,8 @@ migrate = true && echo "\$(id -un) \$WORD" '\$HOME  * \\' "it's" >> /home/api/lo
 END
 ends_as 0 deployed deployed with_dash docs
 ends_as 0 deployed deployed with_busybox api --deadline '20s 1ms'
+# At full size the shop is not up to date yet, because guides/deploy.md ends with another commit in its repository.
+ends_with 0 "^$TWO: " with_dash ~/shop
 ends_as 0 unchanged unchanged with_busybox ~/shop
 ends_as 0 unchanged unchanged with_dash api HEAD
 get /docs/ | grep 'Hello from the docs'
