@@ -14,7 +14,7 @@ use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 const NO_TUNNEL: Kind = Kind::new("no-tunnel", Alerting::Shared("tunnel of"));
 
 /// The problem that any client on the internet can reach an application directly, bypassing the balancer.
-const EXPOSED: Kind = Kind::new("exposed-app", Alerting::Never);
+const EXPOSED: Kind = Kind::new("exposed-app", Alerting::Shared("open port of"));
 
 /// The problem that requests to a backend from service discovery cross an untrusted network unencrypted.
 const UNENCRYPTED: Kind = Kind::new("unencrypted-backend", Alerting::Never);
@@ -33,7 +33,7 @@ const DIAL_TIME: Duration = Duration::from_secs(3);
 /// port, or unencrypted traffic.
 pub(super) fn set(board: &Board, roster: &Roster, pools: &Pools, now: Instant) {
     board.set(NO_TUNNEL, without_tunnel(roster, pools, now));
-    board.set(EXPOSED, pools.exposed.iter().filter_map(|key| Some(exposed(key, pools.endpoints.get(key)?))));
+    board.set(EXPOSED, exposed(pools));
     board.set(UNENCRYPTED, unencrypted(pools));
     board.set(PLAIN_TCP, plain_tcp(pools, now));
 }
@@ -69,11 +69,24 @@ fn without_tunnel(roster: &Roster, pools: &Pools, now: Instant) -> Vec<Problem> 
     pools.endpoints.values().filter(is_overdue).map(problem).collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
-fn exposed((app, alias): &EndpointKey, endpoint: &Endpoint) -> Problem {
-    let node = &endpoint.node_name;
-    let address = endpoint.shown_address(*alias);
-    Problem::new(format_args!("{app} of {node} at {address}"), format!("{app} is open to the internet at {address}"))
-        .with_remedy(format!("make it listen on 127.0.0.1 on {node}"))
+/// Returns one problem for each application and machine with a port that is open to the internet. The subject has no
+/// port, so that a deploy to a new port continues the problem, and neither logs it nor alerts again.
+fn exposed(pools: &Pools) -> Vec<Problem> {
+    let mut open: Vec<_> = pools.exposed.iter().filter_map(|key| pools.endpoints.get_key_value(key)).collect();
+
+    // During a deploy, the old and the new program may both be open. Show the port of the one that stays.
+    open.sort_by_key(|(_, endpoint)| endpoint.condition.app_state.is_draining());
+
+    let mut problems = BTreeMap::new();
+    for ((app, alias), endpoint) in open {
+        let node = &endpoint.node_name;
+        let text = format!("{app} is open to the internet at {}", endpoint.shown_address(*alias));
+        let problem = Problem::new(format_args!("{app} of {node}"), text)
+            .with_remedy(format!("make it listen on 127.0.0.1 on {node}"))
+            .alerts_as(app);
+        problems.entry((app, node)).or_insert(problem);
+    }
+    problems.into_values().collect()
 }
 
 /// Returns one problem for each application with backends whose requests cross an untrusted network unencrypted.
