@@ -6,6 +6,7 @@
 
 mod databases;
 mod paths;
+pub(crate) mod releases;
 pub(crate) mod rules;
 mod settings;
 pub(crate) mod sites;
@@ -184,6 +185,7 @@ fn set_routing<'a>(sources: &Sources, roster: &'a Roster, pools: &Pools) -> Vec<
     set_offers(board, roster, pools);
     paths::set(board, roster, pools, Instant::now());
     rules::set(board, roster, pools);
+    releases::set(board, roster, pools);
     databases::set(board, pools);
 
     let sites = sites::all(pools);

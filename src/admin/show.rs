@@ -64,6 +64,7 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
     let problems = problems::summary(sources, now);
     let programs = programs(sources);
     let drained = pools.iter().flat_map(|pools| routes(pools, Pool::is_in_maintenance));
+    let mixtures = pools.iter().flat_map(|pools| problems::releases::mixtures(&roster, pools));
 
     StatusView {
         node: node(sources, &roster),
@@ -91,6 +92,7 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
         traffic: pools.as_deref().map(path_counts),
         empty_routes: pools.as_deref().map_or_else(Vec::new, empty_routes),
         maintenance: Vec::from_iter(drained.map(|route| route.app).collect::<BTreeSet<_>>()),
+        mixed_releases: mixtures.map(|mixture| mixture.to_string()).collect(),
         last_resort_routes: pools.as_ref().map_or_else(Vec::new, |pools| routes(pools, |pool| pool.is_last_resort)),
         all_backends_fail: pools.as_ref().is_some_and(|pools| pools.all_backends_fail()),
         local_apps: sources.local_apps.as_ref().map(|apps| apps.get().iter().map(local_app).collect()),

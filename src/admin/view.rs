@@ -71,6 +71,10 @@ pub struct StatusView {
     /// The applications whose backends are all drained until `scrimp undrain`. Left out of the JSON if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub maintenance: Vec<String>,
+    /// One line for each site whose machines run different releases, with the machines of each release. Left out of the
+    /// JSON if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mixed_releases: Vec<String>,
     /// Routes whose backends are all suspected or down. Requests still go to them as a last resort.
     #[serde(default)]
     pub last_resort_routes: Vec<RouteView>,

@@ -109,6 +109,7 @@ fn add_serving_facts(facts: &mut Facts, view: &StatusView, now: SystemTime) {
     if !view.maintenance.is_empty() {
         facts.add("maintenance", &format!("{}, until `scrimp undrain`", view.maintenance.join(", ")));
     }
+    facts.add_list("releases", view.mixed_releases.iter().cloned());
     if let Some(paths) = view.traffic.filter(|paths| paths.tunnel + paths.direct > 0) {
         facts.add("traffic", &format!("{} by tunnel, {} direct", paths.tunnel, paths.direct));
     }
