@@ -7,11 +7,13 @@ mod release;
 
 use std::ffi::OsString;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use files::SiteFiles;
 use scrimp_config::{Config, ConfigErrors, ETC, Purpose, SiteFile, args, check_default_user};
+use scrimp_generate::Generator;
 use scrimp_model::member::Role;
 use scrimp_model::name::SiteName;
 use scrimp_offer::DRAIN_TIMEOUT;
@@ -195,8 +197,25 @@ impl Change<'_> {
             }
         }
 
+        self.print_template_warnings(&checked.new, backend.is_some());
         say(&format!("{name}: {result}"));
         Ok(())
+    }
+
+    /// Prints how the template of this machine's balancer falls short for the applications that no backend offers. For
+    /// the others, the backend has collected the warnings of all balancers.
+    fn print_template_warnings(&self, new: &Config, has_backend: bool) {
+        let of_site = new.apps.iter().filter(|config| config.site.as_ref() == Some(&self.site.name));
+        let mut apps = of_site.filter(|config| !has_backend || !config.backends.is_empty()).peekable();
+        let (Some(generate), Some(_)) = (&new.lb.generate, apps.peek()) else { return };
+
+        // Ignore a template that cannot be loaded: the reload of the balancer has reported it.
+        let Ok(generator) = Generator::new(generate.clone(), Arc::default()) else { return };
+        for config in apps.filter(|config| !config.app.is_internal()) {
+            for warning in generator.warnings(&config.app) {
+                log::print_error(format_args!("warning: {warning}"));
+            }
+        }
     }
 
     fn save(&self, files: &SiteFiles) -> anyhow::Result<()> {

@@ -14,7 +14,7 @@ use scrimp_model::timeouts::Timeouts;
 use crate::rules;
 
 /// A template declares this name in its `applies:` comment if it supports the weights of backends.
-const WEIGHT: AppKey = AppKey { name: "weight", is_required: false };
+pub(crate) const WEIGHT: AppKey = AppKey { name: "weight", is_required: false };
 
 /// A template declares this name in its `applies:` comment if it sets the sticky-session cookie of the balancing policy
 /// `cookie`.
@@ -56,7 +56,7 @@ const LB_KEYS: [&str; 16] = [
 
 /// The settings and features that an nginx or HAProxy template declares support for, in its `applies:` comments. Any
 /// other setting is assumed to have no effect.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Declaration(BTreeSet<&'static str>);
 
 impl Declaration {

@@ -349,6 +349,13 @@ impl Generator {
         &self.renderer.template
     }
 
+    /// Returns which settings of applications the template applies.
+    #[must_use]
+    pub fn support(&self) -> omitted::TemplateSupport {
+        let Renderer { source, template, .. } = &*self.renderer;
+        omitted::TemplateSupport { source: source.clone(), declaration: template.declaration.clone() }
+    }
+
     /// Returns a hash of the configured certificates, keys and CA bundles, to detect that one of these files has
     /// changed.
     #[must_use]

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use scrimp_model::Failure;
-use scrimp_model::app::{AppKey, Protocol, Transport};
-use scrimp_model::name::AppName;
+use scrimp_model::app::{App, AppKey, PolicyName, Protocol, Transport};
+use scrimp_model::name::{AppName, Weight};
 use scrimp_model::pool::{Pools, Route};
 use scrimp_model::tunnel::is_alias;
 
 use super::TemplateSource;
-use super::declaration::{COOKIE, Declaration};
+use super::declaration::{COOKIE, Declaration, WEIGHT};
 use super::pools::PoolModel;
 use crate::rules::RuleModel;
 use crate::variables::{Model, StreamPort};
@@ -20,6 +20,50 @@ const WARNINGS_MAX: usize = 10;
 
 /// The protocols for which nginx uses its gRPC module, which has fewer features than its proxy module.
 const HTTP2_PROTOCOLS: [&str; 2] = ["h2c", "h2"];
+
+/// Tells which settings a template applies, without rendering it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TemplateSupport {
+    pub(crate) source: TemplateSource,
+    pub(crate) declaration: Declaration,
+}
+
+impl TemplateSupport {
+    /// Returns the settings of `app` that have no effect with the template. If one of them is required, the application
+    /// is not served. The result is empty for an internal application, which scrimp relays itself, and for a transport
+    /// that the template leaves to another balancer.
+    #[must_use]
+    pub fn missing_keys(&self, app: &App) -> BTreeSet<AppKey> {
+        let transport = app.protocol.transport();
+        if app.is_internal() || !self.declaration.serves(transport) {
+            return BTreeSet::new();
+        }
+
+        let mut keys = app.settings.keys();
+        if app.weight != Weight::default() {
+            keys.insert(WEIGHT);
+        }
+        if app.settings.policy == Some(PolicyName::Cookie) && transport == Transport::Http {
+            keys.insert(COOKIE);
+        }
+
+        keys.retain(|key| !self.declaration.has(key.name) || self.program_lacks(key.name, app));
+        keys
+    }
+
+    /// Returns whether nginx or HAProxy cannot apply the setting `key` to `app`, although its template declares that
+    /// setting. [`program_limits`] reports the same cases in the status.
+    fn program_lacks(&self, key: &str, app: &App) -> bool {
+        let is_nginx_http2 = self.source == TemplateSource::Nginx && HTTP2_PROTOCOLS.contains(&app.protocol.as_str());
+        let cannot_buffer = is_nginx_http2 || self.source == TemplateSource::Haproxy;
+
+        match key {
+            "buffer-requests" => cannot_buffer && app.settings.buffer_requests == Some(true),
+            "connection-bandwidth" => is_nginx_http2,
+            _ => false,
+        }
+    }
+}
 
 /// Whether a local user could bypass the `clients` restriction of a UDP route that goes through the tunnel. nginx
 /// reaches the tunnel at a loopback address. Any user can send datagrams there with any loopback source address, and so

@@ -2,6 +2,7 @@
 
 mod deploy;
 mod ports;
+mod warnings;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -426,18 +427,23 @@ impl Backend {
         let opened = new.uses.iter().filter(|used| !old_uses.contains(used));
         remarks.extend(opened.map(|used| format!("{} leads to {}", used.address, used.app)));
 
+        // A deploy reports only the refusals of its own site.
+        let deployed = self.deployment.as_ref().map(Deployment::site_name);
+        let is_of_other_site = |app: &&AppConfig| deployed.is_some() && app.site.as_ref() != deployed;
+        let of_other_sites: Vec<_> = apps.iter().filter(is_of_other_site).map(|app| app.app.name.clone()).collect();
+
         let Self { node, offering, programs, file_servers, .. } = self;
         offering.note_users(&[programs.configs(), new.programs.clone()].concat());
         offering.hold_file_releases();
         offering.replace_apps(apps, retired.clone()).await;
         remarks.extend(programs.apply(&new, &old_apps, &retired));
-        let mut refusals = feedback::refusals(&node.gossip).await;
+        let mut refusals = feedback::refusals(&node.gossip, &of_other_sites).await;
 
         // Start serving new directories of static files only after the balancers have confirmed the new offer, because
         // it contains the access rules that protect these files.
         file_servers.replace(servers);
         if offering.publish_file_releases().await {
-            refusals = feedback::refusals(&node.gossip).await;
+            refusals = feedback::refusals(&node.gossip, &of_other_sites).await;
         }
 
         let remarks = remarks.iter().fold(String::new(), |message, remark| message + "; " + remark);

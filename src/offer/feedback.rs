@@ -13,6 +13,7 @@ use scrimp_model::app::{App, AppState, Offer, Protocol, Switch};
 use scrimp_model::backend::{Drain, Load};
 use scrimp_model::deploy::{Takeover, TrafficReport};
 use scrimp_model::member::{Member, NodeId, Roster};
+use scrimp_model::name::AppName;
 use scrimp_model::pool::{AutoHttps, Endpoint, EndpointKey, Pools, Route};
 use scrimp_report::problem::{Board, Impact};
 use scrimp_report::{CountOldWorkers, IdleApps, OfferFeedback, OfferProblem};
@@ -291,13 +292,15 @@ fn offer_problems(impacts: &[Impact], pools: &Pools) -> BTreeSet<(NodeId, OfferP
 }
 
 /// Waits up to 2 s until the balancers have accepted or refused this backend's newest offer. Returns a suffix for the
-/// response to a reload, which lists the refused applications. It is empty if the balancers accept all.
-pub async fn refusals(gossip: &Gossip) -> String {
+/// response to a reload, which lists the refused applications. It is empty if the balancers accept all. It leaves out
+/// the applications in `omitted`.
+pub async fn refusals(gossip: &Gossip, omitted: &[AppName]) -> String {
     let Some(report) = gossip.wait_for_feedback(FEEDBACK_TIMEOUT).await else {
         return "; not all balancers have confirmed it yet: `scrimp status` will show what they refuse".to_owned();
     };
 
-    let refused = report.offer_problems().filter(|(_, problem)| {
+    let is_listed = |problem: &OfferProblem| problem.app().is_none_or(|app| !omitted.contains(app));
+    let refused = report.offer_problems().filter(|(_, problem)| is_listed(problem)).filter(|(_, problem)| {
         matches!(
             problem,
             OfferProblem::Refused(..)

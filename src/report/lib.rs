@@ -13,6 +13,7 @@ mod internal;
 pub mod log;
 pub mod problem;
 pub mod requests;
+pub mod warning;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -463,6 +464,9 @@ pub struct JoinReport {
     /// The number of the query in this node's offer, to which each [`OfferFeedback::verdict`] in `feedback` replies.
     #[serde(skip)]
     pub query: Option<u32>,
+    /// The warnings of each active balancer about the applications of this node, sorted by the balancer's name.
+    #[serde(skip)]
+    pub warnings: Vec<warning::BalancerWarnings>,
 }
 
 impl JoinReport {
@@ -493,10 +497,20 @@ pub struct OfferFeedback {
     /// Up to two floating IP addresses that the backend should probe. Each is paired with the balancer's own address,
     /// so that the backend can tell a broken floating IP from having no route to the balancer.
     pub floating: Vec<(IpAddr, IpAddr)>,
+    /// The open ports and the ignored settings of the offered applications. A backend finds them in
+    /// [`JoinReport::warnings`].
+    #[serde(serialize_with = "wire::parts::serialize", deserialize_with = "warnings_if_present")]
+    pub warnings: Vec<warning::OfferWarning>,
     /// The reply to the query in the backend's offer. `None` if the offer has no query. In a [`JoinReport`], it is also
     /// `None` until the balancer has seen the query.
     #[serde(with = "wire::added")]
     pub verdict: Option<Verdict>,
+}
+
+/// Deserializes a list of warnings. The feedback of version 0.9.0 ends before this list, which then counts as empty.
+#[expect(clippy::unnecessary_wraps, reason = "serde requires this signature")]
+fn warnings_if_present<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Vec<warning::OfferWarning>, D::Error> {
+    Ok(wire::parts::deserialize(input).unwrap_or_default())
 }
 
 /// A balancer's reply to the [query](scrimp_model::rollout::Query) of a deploy, ordered from best to worst. Each

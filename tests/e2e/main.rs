@@ -45,6 +45,7 @@ mod deploy {
     mod several;
     mod upgrade;
     mod versions;
+    mod warnings;
 }
 
 /// Seed stores, and backends that run no scrimp.

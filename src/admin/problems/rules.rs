@@ -126,20 +126,19 @@ pub(crate) fn differences(pools: &Pools) -> Vec<Problem> {
 fn unknown_settings(roster: &Roster, pools: &Pools) -> Vec<Problem> {
     let mut problems = BTreeMap::new();
     for ((app, _), endpoint) in &pools.endpoints {
-        let tags: BTreeSet<u16> = endpoint.settings.unknown_tags(false).collect();
-        if tags.is_empty() {
+        if endpoint.settings.unknown_tags(false).next().is_none() {
             continue;
         }
 
         let subject = format!("{app} of {}", endpoint.node_name);
-        let tags = tags.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         let versions = super::versions_suffix(roster, endpoint.node);
         let text = format!(
-            "application {subject} is served without a setting that this balancer's version does not understand \
-             (tag {tags}){versions}"
+            "application {subject} is served without a setting that this balancer's version does not \
+             understand{versions}"
         );
 
-        let problem = Problem::new(&subject, text).with_remedy("upgrade scrimp on the balancer");
+        let remedy = "upgrade scrimp on the balancer (`scrimp deploy` on the backend prints the setting's name)";
+        let problem = Problem::new(&subject, text).with_remedy(remedy);
         problems.insert(subject, problem);
     }
     problems.into_values().collect()

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use scrimp_model::deploy::{Takeover, TrafficReport};
 use scrimp_model::name::NodeName;
 use scrimp_model::wire;
+use scrimp_report::warning::{BalancerWarnings, OfferWarning};
 use scrimp_report::{OfferFeedback, OfferProblem, Verdict};
 use serde::{Deserialize, Serialize};
 
@@ -24,8 +25,9 @@ use crate::record::RECORD_BYTES_MAX;
 const FORGET_AFTER: Duration = Duration::from_secs(15);
 
 /// Maximum encoded length of the fixed part of a balancer's feedback to a backend. That excludes the problems, the
-/// traffic report and the verdict, but includes a final [`OfferProblem::More`].
-const FRAME_BYTES_MAX: usize = 38;
+/// warnings, the traffic report and the verdict, but includes a final [`OfferProblem::More`] and
+/// [`OfferWarning::More`].
+const FRAME_BYTES_MAX: usize = 42;
 
 /// How many copies of its first feedback message a balancer sends to a backend, in case of packet loss. If none arrives
 /// during an upgrade, the backend's new process aborts the upgrade.
@@ -39,8 +41,9 @@ pub(super) struct Feedback {
     offer: OfferFeedback,
 }
 
-/// Truncates the list of problems so that the feedback fits into a datagram, and appends how many were left out.
-fn shorten(OfferFeedback { problems, traffic, floating, verdict, .. }: &mut OfferFeedback) {
+/// Truncates the lists of problems and warnings so that the feedback fits into a datagram, and marks each list that was
+/// cut. The warnings get the space that the problems leave.
+fn shorten(OfferFeedback { problems, warnings, traffic, floating, verdict, .. }: &mut OfferFeedback) {
     // A failure and a traffic report may not fit together. The failure rolls the deploy back, so it matters more.
     if *verdict > Some(Verdict::Pending) {
         *traffic = TrafficReport::None;
@@ -48,22 +51,28 @@ fn shorten(OfferFeedback { problems, traffic, floating, verdict, .. }: &mut Offe
 
     let verdict_bytes = wire::encode(&wire::Part(Some(&*verdict))).len();
     let floating_bytes: usize = floating.iter().map(|pair| wire::encode(pair).len()).sum();
-    let mut bytes = FRAME_BYTES_MAX + wire::encode(traffic).len() + floating_bytes + verdict_bytes;
+    let used_bytes = FRAME_BYTES_MAX + wire::encode(traffic).len() + floating_bytes + verdict_bytes;
+    let mut free_bytes = RECORD_BYTES_MAX.saturating_sub(used_bytes);
 
+    let left_out = truncate_to_fit(problems, &mut free_bytes);
+    if left_out > 0 {
+        problems.push(OfferProblem::More(u32::try_from(left_out).unwrap_or(u32::MAX)));
+    }
+    if truncate_to_fit(warnings, &mut free_bytes) > 0 {
+        warnings.push(OfferWarning::More);
+    }
+}
+
+/// Keeps the first `items` that fit into `free_bytes`, and subtracts their size from it. Returns how many were dropped.
+fn truncate_to_fit(items: &mut Vec<impl Serialize>, free_bytes: &mut usize) -> usize {
     let mut count = 0;
-    for problem in &*problems {
-        bytes += wire::encode(&wire::Part(Some(problem))).len();
-        if bytes > RECORD_BYTES_MAX {
-            break;
-        }
+    for item in &*items {
+        let Some(rest) = free_bytes.checked_sub(wire::encode(&wire::Part(Some(item))).len()) else { break };
+        *free_bytes = rest;
         count += 1;
     }
 
-    let left_out = u32::try_from(problems.len() - count).unwrap_or(u32::MAX);
-    if left_out > 0 {
-        problems.truncate(count);
-        problems.push(OfferProblem::More(left_out));
-    }
+    items.drain(count..).count()
 }
 
 /// The feedback (a balancer's report about a backend's offer) that this node has sent to one peer or received from it.
@@ -130,8 +139,8 @@ impl Core {
         }
     }
 
-    /// On a balancer, resends all feedback that is not empty. On a backend, forgets the problems that a balancer has
-    /// not repeated for [`FORGET_AFTER`].
+    /// On a balancer, resends all feedback that is not empty. On a backend, forgets the problems and warnings that a
+    /// balancer has not repeated for [`FORGET_AFTER`].
     pub(super) fn repeat_feedback(&mut self, now: Instant) {
         let nodes: Vec<NodeId> = self.peers.keys().copied().collect();
         for node in nodes {
@@ -140,8 +149,10 @@ impl Core {
 
         let mut has_changed = false;
         for (last, feedback) in self.peers.values_mut().filter_map(|peer| peer.feedback.received.as_mut()) {
-            if now - *last >= FORGET_AFTER && !feedback.offer.problems.is_empty() {
+            let has_findings = !feedback.offer.problems.is_empty() || !feedback.offer.warnings.is_empty();
+            if now - *last >= FORGET_AFTER && has_findings {
                 feedback.offer.problems.clear();
+                feedback.offer.warnings.clear();
                 has_changed = true;
             }
         }
@@ -213,6 +224,25 @@ impl Core {
     pub(super) fn query_number(&self) -> Option<u32> {
         let Apps::Inline(catalog) = &self.record.apps else { return None };
         catalog.query.as_ref().map(|query| query.number)
+    }
+
+    /// Returns the warnings of each active balancer about the applications of this node, sorted by the balancer's name.
+    pub(super) fn warnings(&self) -> Vec<BalancerWarnings> {
+        let of_balancer = |peer: &Peer| {
+            let record = peer.record.as_ref()?;
+            let received = peer.feedback.last_received();
+            Some(BalancerWarnings {
+                balancer: record.name.clone(),
+                version: record.scrimp_version.clone(),
+                is_current: received.is_some_and(|last| last.version >= self.record.version),
+                warnings: received.map(|last| last.offer.warnings.clone()).unwrap_or_default(),
+            })
+        };
+
+        let balancers = self.peers.values().filter(|peer| peer.is_active_balancer());
+        let mut warnings: Vec<BalancerWarnings> = balancers.filter_map(of_balancer).collect();
+        warnings.sort_by(|one, other| one.balancer.cmp(&other.balancer));
+        warnings
     }
 
     /// Returns the active balancers that have confirmed an offer of this node by sending feedback. If this node has no

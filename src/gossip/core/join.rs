@@ -532,6 +532,7 @@ impl Core {
             feedback: self.feedback(),
             traffic: self.traffic(),
             query: self.query_number(),
+            warnings: self.warnings(),
             has_offer: self.balancers_with_offer(),
         }
     }

@@ -13,6 +13,7 @@ use scrimp_model::deploy::{
 };
 use scrimp_model::key::KeyId;
 use scrimp_report::OfferProblem;
+use scrimp_report::warning::OfferWarning;
 
 use super::guard::UNHEARD_MEMBERS_MAX;
 use super::*;
@@ -600,6 +601,7 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
     let feedback = OfferFeedback {
         floating: Vec::new(),
         problems: vec![problem; 100],
+        warnings: vec![OfferWarning::UntestedPort("shop".parse().unwrap()); 1000],
         open: Some(u32::MAX),
         idle: scrimp_report::IdleApps::all_but([]),
         traffic: traffic.clone(),
@@ -626,13 +628,16 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
     assert_eq!(problems.last(), Some(&OfferProblem::More(99)), "{problems:?}");
     assert!(problems[0].to_string().starts_with("refuses application shop: é é é"), "{problems:?}");
 
+    assert_eq!(core.warnings()[0].warnings.last(), Some(&OfferWarning::More));
+
     let Message::Feedback(body) = message::decode(message).unwrap().1 else { panic!("expected feedback") };
-    for garbage in [&body[..body.len() - 1], &[], &[1, 1, 9]] {
+    for garbage in [&body[..body.len() / 2], &[], &[1, 1, 9]] {
         assert_eq!(receive(&mut core, now, other, Message::Feedback(garbage)), Err(Dropped::Invalid));
     }
 
     core.handle(now + Duration::from_secs(21), Input::Wake).unwrap();
     assert!(core.feedback().values().all(|feedback| feedback.problems.is_empty()), "{:?}", core.feedback());
+    assert!(core.warnings().iter().all(|balancer| balancer.warnings.is_empty()), "{:?}", core.warnings());
 }
 
 #[test]

@@ -30,6 +30,14 @@ impl AppKey {
         settings.fields().iter().chain(&rule.fields()).filter_map(Self::of).chain([Self::ADDED_HEADERS]).collect()
     }
 
+    /// Returns the name of the setting that has `tag` in gossip, or `None` if this version does not know the tag.
+    #[must_use]
+    pub fn name_of_tag(tag: u16) -> Option<&'static str> {
+        let mut settings = AppSettings::default();
+        let mut rule = Rule::default();
+        settings.fields().iter().chain(&rule.fields()).find(|field| field.tag == tag).map(|field| field.name)
+    }
+
     fn of(field: &Field<'_>) -> Option<Self> {
         field.is_for_templates.then_some(Self { name: field.name, is_required: field.is_required })
     }
@@ -58,6 +66,20 @@ impl AppSettings {
             keys.insert(AppKey::ADDED_HEADERS);
         }
         keys
+    }
+
+    /// Returns the gossip tags of the settings that the application or one of its rules uses, except those set to
+    /// `"off"`.
+    #[must_use]
+    pub fn tags_in_use(&self) -> BTreeSet<u16> {
+        let tags_of = |fields: Vec<Field<'_>>| -> BTreeSet<u16> {
+            fields.iter().filter(|field| field.is_on).map(|field| field.tag).collect()
+        };
+
+        let mut copy = self.clone();
+        let mut tags = tags_of(copy.fields());
+        tags.extend(copy.rules.iter_mut().flat_map(|rule| tags_of(rule.fields())));
+        tags
     }
 
     /// Returns the names of the keys that only HTTP applications can have.

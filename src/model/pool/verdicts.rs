@@ -128,8 +128,8 @@ fn has_slow_hash(app: &App) -> bool {
 
 /// Returns a refusal if `app` requires a setting that this version does not know, or if its settings are not valid.
 pub(super) fn unusable(app: &App) -> Option<Refusal> {
-    if let Some(tag) = app.settings.unknown_tags(true).next() {
-        let reason = format!("it requires a setting that this balancer's version does not know (tag {tag})");
+    if app.settings.unknown_tags(true).next().is_some() {
+        let reason = "it requires a setting that this balancer's version does not know".to_owned();
         return Some(Refusal { reason, remedy: UPGRADE_HINT });
     }
 

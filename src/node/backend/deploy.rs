@@ -70,6 +70,10 @@ impl Deployment {
         Ok(deployment)
     }
 
+    pub(super) fn site_name(&self) -> &SiteName {
+        &self.site.name
+    }
+
     fn is_abandoned(&self) -> bool {
         self.file.try_lock_shared().is_ok()
     }
@@ -109,7 +113,7 @@ impl Backend {
             (DeployStep::DryRun | DeployStep::Apply, None) => {
                 Err("the backend has started again in the meantime".to_owned())
             }
-            (DeployStep::Finish | DeployStep::RollBack, _) => self.finish(&site, step, limit).await,
+            (DeployStep::Finish | DeployStep::RollBack, _) => self.finish_and_report(&site, step, limit).await,
         };
         let _ = reply.send(outcome);
     }
@@ -261,10 +265,23 @@ impl Backend {
         applied
     }
 
+    /// Takes the last step of a deploy, and returns its output. After a success, that has the warnings about the site.
+    async fn finish_and_report(
+        &mut self,
+        site: &SiteName,
+        step: DeployStep,
+        limit: Duration,
+    ) -> Result<String, String> {
+        let mut lines = self.finish(site, step, limit).await?;
+        if step == DeployStep::Finish {
+            lines.extend(self.site_warnings(site).await?);
+        }
+        Ok(lines.join("\n"))
+    }
+
     /// Ends a deploy with `step`, which is `Finish` or `RollBack`. Returns one line for each program that it rolls
-    /// back, and one for each application that a balancer refuses. A failure stays in the status until a reload or a
-    /// deploy succeeds.
-    async fn finish(&mut self, site: &SiteName, step: DeployStep, limit: Duration) -> Result<String, String> {
+    /// back. A failure stays in the status until a reload or a deploy succeeds.
+    async fn finish(&mut self, site: &SiteName, step: DeployStep, limit: Duration) -> Result<Vec<String>, String> {
         let candidate = self.deployment.take().and_then(|deployment| self.read_site(&deployment.site).ok());
 
         if step == DeployStep::Finish {
@@ -315,9 +332,7 @@ impl Backend {
         let is_started =
             |name: &AppName| missing.iter().flat_map(|target| &target.apps).any(|app| app.app.name == *name);
         self.supervise(offering.wait_until_healthy(is_started, Instant::now() + limit)).await??;
-
-        lines.extend(refusals(&self.node.gossip.join.get()).into_values());
-        Ok(lines.join("\n"))
+        Ok(lines)
     }
 
     /// Starts or replaces a program, and returns a line about the result. Returns `None` if it already runs with these
@@ -354,7 +369,7 @@ impl Backend {
 
     /// Drives the supervisors of this backend's programs until `work` completes. Fails if the node must stop, or if the
     /// `scrimp deploy` command has exited.
-    async fn supervise<T>(&mut self, work: impl Future<Output = T>) -> Result<T, String> {
+    pub(super) async fn supervise<T>(&mut self, work: impl Future<Output = T>) -> Result<T, String> {
         let mut work = pin!(work);
         while self.postponed.is_none() {
             tokio::select! {
@@ -406,10 +421,14 @@ impl Backend {
 }
 
 /// Returns the applications that a balancer refuses, each with the reason.
-fn refusals(report: &JoinReport) -> BTreeMap<AppName, String> {
+pub(super) fn refusals(report: &JoinReport) -> BTreeMap<AppName, String> {
     let refusals = report.offer_problems().filter_map(|(balancer, problem)| match problem {
         OfferProblem::Refused(app, _) | OfferProblem::NoLoginServer(app, _) => {
-            Some((app.clone(), format!("balancer {balancer} {problem}")))
+            // A balancer that refuses a setting of a newer version does not know its name, so add that.
+            let mut lines = vec![format!("balancer {balancer} {problem}")];
+            let warnings = report.warnings.iter().filter(|warnings| warnings.balancer == *balancer);
+            lines.extend(warnings.filter_map(|one| Some(one.unknown_settings(app)?.description())));
+            Some((app.clone(), lines.join("\n")))
         }
         _ => None,
     });

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use scrimp_config::Config;
+use scrimp_generate::omitted::TemplateSupport;
 use scrimp_generate::ready_path::Responder;
 use scrimp_generate::{Generator, Template};
 use scrimp_model::Failure;
@@ -27,7 +28,7 @@ use crate::upgrade::FINISH_TIMEOUT;
 /// before it starts.
 pub(super) enum Output {
     Proxy,
-    Generate(Box<Generator>, Arc<GenerateCounters>),
+    Generate(Box<Generator>, Arc<GenerateCounters>, watch::Sender<Option<TemplateSupport>>),
 }
 
 /// The running proxy or generator.
@@ -62,6 +63,8 @@ struct GeneratorChannels {
     state: watch::Receiver<Arc<BalancerState>>,
     report: watch::Sender<Arc<GenerateReport>>,
     counters: Arc<GenerateCounters>,
+    /// The settings that the current template applies.
+    support: watch::Sender<Option<TemplateSupport>>,
     /// Cancelled if the generator's task exits although it was not stopped.
     failed: CancellationToken,
     /// Gets the channels of each generator that starts, for the deploys that wait for nginx or HAProxy.
@@ -77,13 +80,22 @@ impl Output {
                 let counters = Arc::<GenerateCounters>::default();
                 let generator = Generator::new(generate.clone(), Arc::clone(&counters))?;
                 log_ignored_keys(config, Some(&generator));
-                Ok(Self::Generate(Box::new(generator), counters))
+                let support = watch::Sender::new(Some(generator.support()));
+                Ok(Self::Generate(Box::new(generator), counters, support))
             }
             None => {
                 scrimp_proxy::tls::load(&config.lb.proxy)?;
                 log_ignored_keys(config, None);
                 Ok(Self::Proxy)
             }
+        }
+    }
+
+    /// Subscribes to the settings that the template applies. The value is `None` for the proxy, which applies all.
+    pub(super) fn template_support(&self) -> watch::Receiver<Option<TemplateSupport>> {
+        match self {
+            Self::Proxy => watch::channel(None).1,
+            Self::Generate(_, _, support) => support.subscribe(),
         }
     }
 
@@ -112,7 +124,7 @@ impl Output {
                 sources.proxy_counters = Some(counters);
                 Ok(Running::Proxy(proxy))
             }
-            Self::Generate(mut generator, counters) => {
+            Self::Generate(mut generator, counters, support) => {
                 generator.expects_members = !KnownMembers::new(&node.config.state).read().is_empty();
 
                 let (report, report_rx) = watch::channel(Arc::default());
@@ -120,7 +132,7 @@ impl Output {
                 sources.generate_counters = Some(Arc::clone(&counters));
 
                 let failed = CancellationToken::new();
-                let channels = GeneratorChannels { pools, managed, state, report, counters, failed, serving };
+                let channels = GeneratorChannels { pools, managed, state, report, counters, support, failed, serving };
                 Ok(Running::Generate(Box::new(Generating::start(*generator, channels, None))))
             }
         }
@@ -285,6 +297,7 @@ impl Generating {
         self.stop.cancel();
         let _ = (&mut self.task).await;
 
+        self.channels.support.send_replace(Some(generator.support()));
         *self = Self::start(generator, self.channels.clone(), self.responder.take());
     }
 

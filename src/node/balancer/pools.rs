@@ -11,6 +11,7 @@
 mod inputs;
 mod publisher;
 mod verdicts;
+mod warnings;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -34,6 +35,7 @@ use tokio::sync::watch;
 use tokio::time::{timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 pub(super) use verdicts::{Serving, Verdicts};
+pub(super) use warnings::Warnings;
 
 use crate::Node;
 
@@ -68,6 +70,8 @@ pub(super) struct Updater {
     /// during a drain.
     pub(super) feedback: Feedback,
     pub(super) verdicts: Verdicts,
+    /// Adds the open ports and the ignored settings to that feedback.
+    pub(super) warnings: Warnings,
     /// Delivers this balancer's feedback, such as refusals, about the applications that it offers itself.
     pub(super) own_feedback: watch::Sender<OwnFeedback>,
     pub(super) closed: CancellationToken,
@@ -178,6 +182,8 @@ impl Updater {
         let Round { members, pools, .. } = round;
         scrimp_admin::problems::set_offers(problem::board(), members, pools);
         let (mut by_node, has_open_requests) = self.feedback.compute(members, pools, Instant::now());
+        self.warnings.set_template(self.inputs.template.get());
+        self.warnings.add_to(&mut by_node, members, pools, &self.inputs.open_ports.get());
         let has_pending_verdicts = self.verdicts.add_to(&mut by_node, members, pools);
 
         let own = by_node.remove(&members.me).unwrap_or_default();
@@ -292,6 +298,7 @@ mod tests {
             secure_hosts: watch::channel(SecureHosts::default()).1,
             listed: watch::channel(Arc::default()).1,
             witnessed: watch::channel(Vec::new()).1,
+            template: watch::channel(None).1,
         };
 
         let identity = Identity { cluster: "test".parse().unwrap(), node: "lb".parse().unwrap() };
@@ -309,6 +316,7 @@ mod tests {
             publisher,
             feedback: Feedback::new(None, no_old_process, watch::Sender::default().subscribe(), problem::board()),
             verdicts: Verdicts::new(watch::Sender::default().subscribe()),
+            warnings: Warnings::default(),
             own_feedback: watch::Sender::new(None),
             closed: closed.clone(),
         };

@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use scrimp_config::{AppConfig, Config, Mode};
 use scrimp_external_discovery::saved_lists::SavedLists;
+use scrimp_generate::omitted::TemplateSupport;
 use scrimp_generate::workers::Program;
+use scrimp_health::open_ports::PortTests;
 use scrimp_judge::WatchReports;
 use scrimp_model::outlier::Findings;
-use scrimp_model::pool::{ConnectFailures, EndpointKey, ListedApp, PoolSettings, Pools, SecureHosts};
+use scrimp_model::pool::{ConnectFailures, ListedApp, PoolSettings, Pools, SecureHosts};
 use scrimp_model::ready_path::Identity;
 use scrimp_offer::feedback::{Feedback, OpenInOldProcesses};
 use scrimp_offer::listed;
@@ -24,7 +26,7 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::pools::{self, InputChannels, Publisher, Serving, Updater, Verdict, Verdicts, WitnessedAddresses};
+use super::pools::{self, InputChannels, Publisher, Serving, Updater, Verdict, Verdicts, Warnings, WitnessedAddresses};
 use crate::Node;
 use crate::upgrade::sockets;
 
@@ -69,7 +71,7 @@ pub(super) struct Observers {
 #[derive(Default)]
 pub(super) struct BackendFindings {
     pub(super) connect_failures: watch::Sender<Arc<ConnectFailures>>,
-    pub(super) open_ports: watch::Sender<Arc<HashSet<EndpointKey>>>,
+    pub(super) open_ports: watch::Sender<Arc<PortTests>>,
     pub(super) outliers: watch::Sender<Arc<Findings>>,
     /// Reports on how new programs handle requests, while their deploys can still be rolled back automatically. Each
     /// report is sent to the deploying backend.
@@ -91,11 +93,16 @@ struct Discovery {
 }
 
 impl Routing {
-    /// Starts the task that computes the pools. `trust` tells it which backends were removed.
+    /// Starts the task that computes the pools. `trust` tells it which backends were removed, and `template` which
+    /// settings the template of generate mode applies.
     ///
     /// # Errors
     /// In an upgrade, if a list of backends comes from standard input: the new process does not inherit that input.
-    pub(super) async fn start(node: &mut Node, trust: Trust) -> anyhow::Result<(Self, Observers)> {
+    pub(super) async fn start(
+        node: &mut Node,
+        trust: Trust,
+        template: watch::Receiver<Option<TemplateSupport>>,
+    ) -> anyhow::Result<(Self, Observers)> {
         let discovery = start_discovery(node)?;
         let (offering, own_feedback) = start_offering(node).await;
         let (publisher, pools, verdict) = start_publisher(node);
@@ -138,6 +145,7 @@ impl Routing {
             taken_aliases: observers.taken_aliases.subscribe(),
             secure_hosts: observers.secure_hosts.subscribe(),
             witnessed: observers.witnessed.subscribe(),
+            template,
         };
         let feedback = Feedback::new(
             routing.count_old_workers.clone(),
@@ -152,6 +160,7 @@ impl Routing {
             publisher,
             feedback,
             verdicts: Verdicts::new(observers.serving.subscribe()),
+            warnings: Warnings::default(),
             own_feedback,
             closed: node.closed.clone(),
         };

@@ -51,7 +51,7 @@ impl Balancer {
         let removals = start_removals(&mut node);
 
         // 3. Compute the pools. Every later stage reads them, and some report back to them through `observers`.
-        let (routing, observers) = Routing::start(&mut node, removals.trust).await?;
+        let (routing, observers) = Routing::start(&mut node, removals.trust, output.template_support()).await?;
         let mut startup = Startup::new(node, &routing);
         startup.check_backends(observers.backends);
 

@@ -159,15 +159,15 @@ impl Offering {
         let number = self.apps.get().queries.wrapping_add(1);
         self.apps.send_modify(|own| {
             own.queries = number;
-            own.query = Some(Query { number, question });
+            own.query = Some(Query { number, question: question.clone() });
         });
         self.publish().await;
 
         // A report from before the query has the verdicts on an earlier one.
         let is_current = |report: &JoinReport| report.query == Some(number);
         let verdicts = |report: &JoinReport| -> Verdicts {
-            let current = |verdict: &Option<Verdict>| if is_current(report) { verdict.clone() } else { None };
-            report.feedback.iter().map(|(name, feedback)| (name.clone(), current(&feedback.verdict))).collect()
+            let current = |name: &NodeName| if is_current(report) { report.verdict_of(name, &question) } else { None };
+            report.feedback.keys().map(|name| (name.clone(), current(name))).collect()
         };
 
         let mut reports = self.gossip.join.clone();

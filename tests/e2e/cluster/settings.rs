@@ -9,6 +9,7 @@ use scrimp_gossip::Bound;
 use scrimp_model::app::{AppState, Offer, RawField};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::Role;
+use scrimp_report::warning::OfferWarning;
 use scrimp_sys::watch::Watched as _;
 use support::nginx::web;
 use support::node::{Cluster, Node, http_get, scrimp};
@@ -130,14 +131,19 @@ fn unknown_required_setting_refuses_only_its_application() {
     lb.wait_ready_backends("optional", 1);
     assert_eq!(http_get(listen, "optional.example", "/").unwrap().0, 200);
     assert_eq!(http_get(listen, "required.example", "/").unwrap().0, 503);
-    let why = ["required", "a setting that this balancer's version does not know (tag 900)", "upgrade scrimp"];
+    let why = ["required", "a setting that this balancer's version does not know", "upgrade scrimp"];
     lb.wait_problem(&why);
-    lb.wait_problem(&["application optional of newer is served without a setting", "(tag 900)"]);
+    let problems = lb.wait_problem(&["application optional of newer is served without a setting"]);
+    assert!(!problems.contains("(tag"), "{problems}");
     assert_eq!(lb.json("/v1/status")["refused"].as_array().unwrap().len(), 1);
     eventually("the backend is told why", || {
         let is_told = |text: String| why.iter().all(|part| text.contains(part));
         newer.join.get().offer_problems().any(|(_, problem)| is_told(problem.to_string()))
     });
+
+    // The backend gets the tags, because only it knows the names of these settings.
+    let unknown = ["optional", "required"].map(|app| OfferWarning::UnknownSettings(app.parse().unwrap(), vec![900]));
+    eventually("the backend has the warnings", || newer.join.get().warnings.iter().any(|lb| lb.warnings == unknown));
 }
 
 #[test]

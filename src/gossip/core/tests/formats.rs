@@ -17,6 +17,7 @@ use scrimp_model::shared_settings::{SharedSetting, SharedValue};
 use scrimp_model::testing::{Growth, backend, check_format, check_text, vector, vector_bytes, with_unknown_variants};
 use scrimp_model::worker::Worker;
 use scrimp_model::{Failure, wire};
+use scrimp_report::warning::OfferWarning;
 use scrimp_report::{IdleApps, OfferFeedback, OfferProblem, Verdict};
 
 use crate::codec::{self, Codec};
@@ -104,6 +105,13 @@ fn feedback() -> OfferFeedback {
         traffic: TrafficReport::Counted(vec![traffic]),
         floating: vec![(parse("10.0.0.5"), parse("10.0.0.1"))],
         verdict: Some(Verdict::CannotLoad(cause())),
+        warnings: vec![
+            OfferWarning::UntestedPort(parse("a")),
+            OfferWarning::OpenPort(parse("b"), address()),
+            OfferWarning::UnknownSettings(parse("c"), vec![43, 900]),
+            OfferWarning::NotInTemplate(parse("d"), vec!["cache".to_owned().into()]),
+            OfferWarning::More,
+        ],
     }
 }
 

@@ -72,7 +72,11 @@ fn unknown_required_setting_keeps_the_route_without_its_backend() {
     let pools = pools(&[node(1, &apps)]);
 
     assert_eq!((served(&pools, "h", "/"), served(&pools, "h", "/admin/x")), ("site 1".into(), "admin".into()));
-    assert!(refused(&pools)[0].contains("does not know (tag 900)"), "{:?}", refused(&pools));
+    assert!(
+        refused(&pools)[0].contains("a setting that this balancer's version does not know"),
+        "{:?}",
+        refused(&pools)
+    );
     assert_eq!(tcp(&pools, 22), "nobody", "lb.allow still applies");
 }
 

@@ -48,7 +48,9 @@ fn unusable_backend_gets_no_requests_and_still_protects() {
     let mut wrong = shop();
     wrong.settings_mut().canonical = "evil.example".parse().ok();
 
-    for (unusable, reason) in [(newer, "(tag 900)"), (wrong, "canonical: evil.example")] {
+    for (unusable, reason) in
+        [(newer, "a setting that this balancer's version does not know"), (wrong, "canonical: evil.example")]
+    {
         let alone = pools(&[node(1, &[unusable.clone(), app("site", &[], "/")])]);
         assert_eq!(served(&alone, "h", "/a"), "shop");
         assert_eq!(found(&alone, "h", "/a").unwrap().rules.as_ref().unwrap().canonical, None);

@@ -4,12 +4,12 @@ use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use scrimp_generate::omitted::TemplateSupport;
+use scrimp_health::open_ports::PortTests;
 use scrimp_model::balance::CookieKey;
 use scrimp_model::outlier::Findings;
 use scrimp_model::pass::{Credentials, PassDigest};
-use scrimp_model::pool::{
-    ConnectFailures, EndpointKey, ListedApp, Machine, PoolInputs, PoolSettings, SecureHosts, Votes,
-};
+use scrimp_model::pool::{ConnectFailures, ListedApp, Machine, PoolInputs, PoolSettings, SecureHosts, Votes};
 use scrimp_model::tunnel::LocalApps;
 use scrimp_replication::removals::Trust;
 use scrimp_sys::watch::Watched as _;
@@ -29,8 +29,8 @@ pub(crate) struct InputChannels {
     pub(crate) credentials: watch::Receiver<Arc<Credentials>>,
     /// The backends to which the connect probes cannot connect.
     pub(crate) connect_failures: watch::Receiver<Arc<ConnectFailures>>,
-    /// The tunnelled applications whose port is also reachable without the tunnel.
-    pub(crate) open_ports: watch::Receiver<Arc<HashSet<EndpointKey>>>,
+    /// The results of testing whether the ports of tunnelled applications are also reachable without the tunnel.
+    pub(crate) open_ports: watch::Receiver<Arc<PortTests>>,
     /// The backends that have a tunnel to this balancer, each identified by the digest of its pass (credential).
     pub(crate) tunnels: watch::Receiver<Arc<HashSet<PassDigest>>>,
     /// The loopback aliases (local addresses that stand for tunnelled backends) at which another process already
@@ -45,6 +45,8 @@ pub(crate) struct InputChannels {
     /// The floating IP addresses that this balancer asks backends to probe. They are only passed on in the feedback to
     /// the backends, and do not affect the pools.
     pub(crate) witnessed: watch::Receiver<WitnessedAddresses>,
+    /// The settings that the template of generate mode applies. They affect only the feedback to the backends.
+    pub(crate) template: watch::Receiver<Option<TemplateSupport>>,
     /// The backends that service discovery has found.
     pub(crate) listed: watch::Receiver<Arc<Vec<ListedApp>>>,
 }
@@ -57,7 +59,7 @@ impl InputChannels {
             machine,
             cookie_key: self.credentials.get_and_update().cluster_keys.first().map(CookieKey::of).unwrap_or_default(),
             connect_failures: self.connect_failures.get_and_update(),
-            open_ports: self.open_ports.get_and_update(),
+            open_ports: Arc::new(self.open_ports.get_and_update().open()),
             tunnels: self.tunnels.get_and_update(),
             taken_aliases: self.taken_aliases.get_and_update(),
             local_apps: self.local_apps.get_and_update(),
@@ -85,6 +87,7 @@ impl InputChannels {
             Ok(()) = self.secure_hosts.changed() => true,
             Ok(()) = self.listed.changed() => true,
             Ok(()) = self.witnessed.changed() => true,
+            Ok(()) = self.template.changed() => true,
             else => false,
         }
     }
