@@ -552,8 +552,8 @@ impl Pools {
         let mut local_ports = local_ports::find(&self.local_ports, roster, &map, now);
         let known = known::merge(&self.routes, learned);
         let deletions = Deletions::new(roster, self);
-        let mut builder =
-            RouteBuilder::new(self, known, &deletions, &offers.claims, &offers.watched, inputs, offers.refused, now);
+        let mut builder = RouteBuilder::new(self, known, &deletions, &offers.claims, &offers.watched, inputs, now);
+        builder.refused = offers.refused;
         builder.reserve_web_ports(&mut offers.claims, &mut local_ports);
 
         // 4. Assign each route to one application, and build its pool.

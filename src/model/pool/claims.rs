@@ -197,7 +197,6 @@ impl<'a> RouteBuilder<'a> {
         claims: &BTreeMap<RouteKey, Claims>,
         watched: &'a [ProgramPair],
         inputs: &'a PoolInputs,
-        refused: Vec<Refused>,
         now: Instant,
     ) -> Self {
         let mut last_pools: HashMap<&AppName, Vec<&Arc<Pool>>> = HashMap::new();
@@ -226,7 +225,7 @@ impl<'a> RouteBuilder<'a> {
             claimants,
             http_ports: Vec::new(),
             routes: Vec::new(),
-            refused,
+            refused: Vec::new(),
             recheck_at: None,
         }
     }
