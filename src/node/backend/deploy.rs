@@ -292,7 +292,8 @@ impl Backend {
         let config = self.node.config.clone();
 
         // A rollback deletes the applications that the candidate has added, and restores those that it has deleted.
-        let mut offered = self.offering.apps();
+        let apps_before = self.offering.apps();
+        let mut offered = apps_before.clone();
         offered.extend(candidate.into_iter().flat_map(|candidate| candidate.apps));
         self.offering.announce_deletions(&offered, &config.apps).await;
         self.wait_for_programs(site).await?;
@@ -332,6 +333,11 @@ impl Backend {
         let is_started =
             |name: &AppName| missing.iter().flat_map(|target| &target.apps).any(|app| app.app.name == *name);
         self.supervise(offering.wait_until_healthy(is_started, Instant::now() + limit)).await??;
+
+        let has_rolled_back = !lines.is_empty() || offering.apps() != apps_before;
+        if step == DeployStep::RollBack && has_rolled_back {
+            lines.extend(self.confirm_rollback(site, limit).await?);
+        }
         Ok(lines)
     }
 

@@ -26,6 +26,9 @@ use crate::DRAIN_TIMEOUT;
 /// Timeout of the queries before a switch. A balancer that does not reply to them is judged after the switch.
 const EARLY_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Time for two health checks at the default interval, after which a healthy application is offered as ready.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The verdict of each running balancer. `None` for one that has not replied to the query.
 type Verdicts = BTreeMap<NodeName, Option<Verdict>>;
 
@@ -114,12 +117,7 @@ impl Offering {
             return Ok(());
         }
 
-        // Balancers probe only the applications that are offered as ready. So wait for a health check that has not
-        // finished yet. A failed one has a reason.
-        let is_unchecked = |report: &LocalAppReport| {
-            report.state == AppState::Starting && report.reason.is_none() && names.contains(&report.app.name)
-        };
-        let _ = timeout(limit, self.offered().wait_for(|reports| !reports.iter().any(is_unchecked))).await;
+        self.wait_until_started(names).await;
 
         let limit = limit.max(DRAIN_TIMEOUT);
         let verdicts = self.ask(Question::rollout(names), baseline, limit).await;
@@ -142,6 +140,23 @@ impl Offering {
     pub async fn keep_in_reserve(&self, apps: &[AppConfig]) {
         self.apps.send_modify(|own| own.reserve = apps.to_vec());
         self.publish().await;
+    }
+
+    /// Waits briefly until the applications in `names` are offered as ready, because balancers probe only those. The
+    /// offer follows the health checks with a short delay.
+    async fn wait_until_started(&self, names: &[AppName]) {
+        // An application that scrimp does not run may be started much later, so do not wait once its check has failed.
+        let apps = self.apps();
+        let is_run_by_scrimp = |name: &AppName| {
+            apps.iter().any(|app| app.app.name == *name && (app.program.is_some() || app.files.is_some()))
+        };
+        let is_starting = |LocalAppReport { app, state, reason, .. }: &LocalAppReport| {
+            *state == AppState::Starting
+                && names.contains(&app.name)
+                && (reason.is_none() || is_run_by_scrimp(&app.name))
+        };
+
+        let _ = timeout(START_TIMEOUT, self.offered().wait_for(|reports| !reports.iter().any(is_starting))).await;
     }
 
     /// Asks `question` until all balancers have decided, one has failed, or `limit` has passed.

@@ -84,6 +84,19 @@ impl Backend {
 
         self.supervise(offering.confirm(&changed, &reference.baseline, limit)).await?
     }
+
+    /// Waits until the balancers serve the old version of `site` again. Returns a warning if one of them does not.
+    pub(super) async fn confirm_rollback(
+        &mut self,
+        site: &SiteName,
+        limit: Duration,
+    ) -> Result<Option<String>, String> {
+        let offering = self.offering.clone();
+        let restored = names(of_site(&offering.apps(), site));
+
+        let confirmed = self.supervise(offering.confirm(&restored, &Baseline::default(), limit)).await?;
+        Ok(confirmed.err().map(|failure| format!("warning: after the rollback, {failure}")))
+    }
 }
 
 /// Whether each new program of the application listens at another port.
