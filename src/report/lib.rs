@@ -499,18 +499,12 @@ pub struct OfferFeedback {
     pub floating: Vec<(IpAddr, IpAddr)>,
     /// The open ports and the ignored settings of the offered applications. A backend finds them in
     /// [`JoinReport::warnings`].
-    #[serde(serialize_with = "wire::parts::serialize", deserialize_with = "warnings_if_present")]
+    #[serde(with = "wire::parts")]
     pub warnings: Vec<warning::OfferWarning>,
     /// The reply to the query in the backend's offer. `None` if the offer has no query. In a [`JoinReport`], it is also
     /// `None` until the balancer has seen the query.
     #[serde(with = "wire::added")]
     pub verdict: Option<Verdict>,
-}
-
-/// Deserializes a list of warnings. The feedback of version 0.9.0 ends before this list, which then counts as empty.
-#[expect(clippy::unnecessary_wraps, reason = "serde requires this signature")]
-fn warnings_if_present<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Vec<warning::OfferWarning>, D::Error> {
-    Ok(wire::parts::deserialize(input).unwrap_or_default())
 }
 
 /// A balancer's reply to the [query](scrimp_model::rollout::Query) of a deploy, ordered from best to worst. Each

@@ -14,12 +14,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{JoinReport, Remark, Verdict};
 
-/// The only version of scrimp whose balancers send no warnings.
-const VERSION_WITHOUT_WARNINGS: &str = "0.9.0";
-
-/// The highest tag of a setting that [`VERSION_WITHOUT_WARNINGS`] understands.
-const LAST_TAG_WITHOUT_WARNINGS: u16 = 42;
-
 /// Something that a balancer has noticed about an application of a backend.
 // Gossip encodes a variant by its index, so never reorder them. Sorting puts the most important ones first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -64,9 +58,7 @@ impl BalancerWarnings {
         let balancer = &self.balancer;
         let mut messages = Vec::new();
         for app in apps {
-            let implied = self.implied_by_version(app);
-            let warnings = self.warnings.iter().chain(&implied);
-            messages.extend(warnings.filter_map(|warning| self.describe(warning, &app.name)));
+            messages.extend(self.warnings.iter().filter_map(|warning| self.describe(warning, &app.name)));
         }
 
         if !self.has_checked(apps) || self.warnings.contains(&OfferWarning::More) {
@@ -83,17 +75,6 @@ impl BalancerWarnings {
     pub fn unknown_settings(&self, app: &AppName) -> Option<Failure> {
         let mut unknown = self.warnings.iter().filter(|warning| matches!(warning, OfferWarning::UnknownSettings(..)));
         unknown.find_map(|warning| self.describe(warning, app))
-    }
-
-    /// Returns the warning about `app` that the balancer would send if its version were not too old to send any.
-    fn implied_by_version(&self, app: &App) -> Option<OfferWarning> {
-        if self.version.as_ref()?.as_str() != VERSION_WITHOUT_WARNINGS {
-            return None;
-        }
-
-        let mut tags = Vec::from_iter(app.settings.tags_in_use());
-        tags.retain(|tag| *tag > LAST_TAG_WITHOUT_WARNINGS);
-        (!tags.is_empty()).then(|| OfferWarning::UnknownSettings(app.name.clone(), tags))
     }
 
     /// Returns the message for `warning`, or `None` if it is not a finding about `app`.
@@ -196,17 +177,6 @@ mod tests {
 
         let failure = report.verdict_of(&name, &Question::DryRun(vec![app("web")])).unwrap().failure(&name).unwrap();
         assert_eq!(failure.description(), "balancer lb refuses application web (it does not know `dotfiles`)");
-    }
-
-    #[test]
-    fn first_version_is_known_to_lack_newer_settings() {
-        let mut web = app("web");
-        web.settings_mut().compress = true;
-        web.settings_mut().cache_ignore = ["session".parse().unwrap()].into();
-
-        let expected = "balancer lb runs version 0.9.0, which cannot apply `cache-ignore` of application web";
-        assert_eq!(texts(&balancer("0.9.0", Vec::new()), web.clone()), [expected]);
-        assert_eq!(texts(&balancer("0.10.0", Vec::new()), web), [""; 0]);
     }
 
     #[test]

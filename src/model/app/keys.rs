@@ -68,20 +68,6 @@ impl AppSettings {
         keys
     }
 
-    /// Returns the gossip tags of the settings that the application or one of its rules uses, except those set to
-    /// `"off"`.
-    #[must_use]
-    pub fn tags_in_use(&self) -> BTreeSet<u16> {
-        let tags_of = |fields: Vec<Field<'_>>| -> BTreeSet<u16> {
-            fields.iter().filter(|field| field.is_on).map(|field| field.tag).collect()
-        };
-
-        let mut copy = self.clone();
-        let mut tags = tags_of(copy.fields());
-        tags.extend(copy.rules.iter_mut().flat_map(|rule| tags_of(rule.fields())));
-        tags
-    }
-
     /// Returns the names of the keys that only HTTP applications can have.
     #[must_use]
     pub fn http_keys() -> Vec<&'static str> {

@@ -1,4 +1,4 @@
-//! Upgrades and downgrades a cluster between the first release and this build, with real packages and under load.
+//! Upgrades and downgrades a cluster between the oldest compatible build and this one, with real packages and under load.
 
 use support::systemd::Lab;
 use support::{program, require};
@@ -22,25 +22,12 @@ assert [(one["node"], one["via"]) for one in shop["backends"]] == [("web-1", "tu
 assert [one["state"] for one in view["workers"][0]["nodes"]] == ["running"], view["workers"]'"#;
 /// Checks that the service runs the installed program.
 const IS_INSTALLED: &str = r#"systemctl show -P MainPID scrimp-lb scrimp-backend | grep '[1-9]' | while read -r pid; do [ "/proc/$pid/exe" -ef /usr/bin/scrimp ]; done"#;
-/// Lets the current deploy script work with the first release, which lacks `scrimp deploy --check-directory`.
-const SKIP_DIRECTORY_CHECK: &str = r#"cat > /usr/local/bin/scrimp <<'END'
-#!/bin/sh
-[ "$2" = --check-directory ] || exec /usr/bin/scrimp "$@"
-END
-chmod +x /usr/local/bin/scrimp"#;
 
 #[test]
 #[ignore = "long: needs the first release, and root for systemd"]
 fn two_versions_share_a_cluster() {
     let lab = Lab::with_release_of(require::tool("first-release/scrimp").to_str().unwrap());
-    let lab = boot_machines(lab, &BACKENDS);
-    for (backend, _) in BACKENDS {
-        lab.run(backend, SKIP_DIRECTORY_CHECK);
-    }
-    let lab = shop_on(lab, 2);
-    for (backend, _) in BACKENDS {
-        lab.run(backend, "rm /usr/local/bin/scrimp");
-    }
+    let lab = shop_on(boot_machines(lab, &BACKENDS), 2);
     add_second_balancer(&lab);
     let (new, all) = (lab.pack(&program()), ["lb", "lb-2", "web-1", "web-2"]);
     for machine in all {
@@ -53,11 +40,10 @@ fn two_versions_share_a_cluster() {
     let programs = || lab.run(WEB, "pgrep -o gunicorn; pgrep -u shop -of jobs.sh");
     let first_programs = programs();
 
-    // Balancers and backends each go first, in both directions. `lb` has the database, so it changes only while `lb-2`
-    // is new: the upgrade guide describes that defect of 0.9.0.
+    // Balancers and backends each go first, in both directions. `lb` has the database.
     let rounds = [
-        ("new", ["lb-2", "lb", "web-1", "web-2"]),
-        ("old", ["web-2", "web-1", "lb", "lb-2"]),
+        ("new", ["lb", "lb-2", "web-1", "web-2"]),
+        ("old", ["web-2", "web-1", "lb-2", "lb"]),
         ("new", ["web-2", "web-1", "lb-2", "lb"]),
         ("old", ["lb", "lb-2", "web-1", "web-2"]),
     ];
@@ -94,12 +80,4 @@ fn two_versions_share_a_cluster() {
         BALANCERS.iter().for_each(|balancer| drop(run(&lab, balancer, IS_WELL)));
         assert_eq!(run(&lab, "laptop", SERIALS), serials, "a certificate was ordered again");
     }
-
-    // The first release must serve a site that uses newer settings, although it ignores them.
-    lab.run(LB, "dpkg -i /root/new/*.deb");
-    let keys = "cache = '1h'\ncache-ignore = ['_ga*']\nrule = [{ path = '/admin', cache = 'off' }]";
-    run(&lab, WEB, &format!("release cached; echo \"{keys}\" >> /srv/cached/scrimp.toml; deploy cached"));
-    let ask = "for at in 1 1 2 2; do get / --connect-to ::10.0.0.$at: -o /dev/null -w '%header{cache-status}|'; done";
-    assert!(run(&lab, "laptop", ask).ends_with("scrimp; hit|||"));
-    run(&lab, "lb-2", "wait_for 'ends_with 3 \"does not understand\" scrimp status --json'");
 }
