@@ -21,7 +21,7 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout_at};
 
 use crate::files::start_trial_server;
-use crate::offering::Offering;
+use crate::offering::{Offering, SLOW_START_HINT};
 
 /// Maximum number of pages that are requested at the same time.
 const PARALLEL_PAGES: usize = 8;
@@ -67,8 +67,8 @@ struct PendingPage {
     comparison: Comparison,
     /// The result of the old version before the deploy.
     before: PageResult,
-    /// What messages call a version of the page's application: "program" or "version".
-    noun: &'static str,
+    /// Whether scrimp runs a program for the page's application.
+    is_of_program: bool,
 }
 
 /// What [`SmokeRun::check`] has found out about one page.
@@ -114,8 +114,7 @@ impl SmokeRun {
             // An application that scrimp does not run may be started later. Test it only if it responds now.
             let is_external = app.program.is_none() && app.files.is_none();
             let is_testable = !is_external || matches!(before, PageResult::Status(..));
-            let noun = if app.program.is_some() { "program" } else { "version" };
-            is_testable.then_some(PendingPage { comparison, before, noun })
+            is_testable.then_some(PendingPage { comparison, before, is_of_program: app.program.is_some() })
         };
         let recordings: Vec<_> = comparisons.into_iter().map(record).collect();
         let pages: Vec<Option<PendingPage>> = stream::iter(recordings).buffered(PARALLEL_PAGES).collect().await;
@@ -212,14 +211,17 @@ impl SmokeRun {
             reference = better_result(reference, self.request_old(&page.comparison).await);
         }
 
-        let noun = page.noun;
+        let noun = page.noun();
         let description = page.describe(&failure, &address);
+        let is_starting = matches!(failure, PageResult::Status(503, _) | PageResult::TimedOut(_));
+        let hint =
+            if is_starting && page.is_of_program { format!("{SLOW_START_HINT}. {HINT}") } else { HINT.to_owned() };
         let has_reference = !matches!(reference, PageResult::NotSent(_));
         match trial.record_result(reference, Instant::now()) {
             SmokeStep::Refused(_) if old_runs => {
-                Err(format!("{description}. The old {noun} passes, and keeps serving. {HINT}"))
+                Err(format!("{description}. The old {noun} passes, and keeps serving. {hint}"))
             }
-            SmokeStep::Refused(_) => Err(format!("{description}. The old {noun} has passed. {HINT}")),
+            SmokeStep::Refused(_) => Err(format!("{description}. The old {noun} has passed. {hint}")),
             SmokeStep::NoWorse(_) if has_reference => {
                 Ok(Finding::Remark(format!("{description}, but the old {noun} fails too")))
             }
@@ -227,7 +229,7 @@ impl SmokeRun {
                 // Without a reference, a status of 4xx is often harmless: many APIs respond so at `/`.
                 let is_client_error = matches!(failure, PageResult::Status(..500, _));
                 if !is_client_error && replacement != Replacement::RestartAlongside {
-                    return Err(format!("{description}. {HINT}"));
+                    return Err(format!("{description}. {hint}"));
                 }
 
                 let is_new_page = page.comparison.old.is_none() && !self.old.apps.is_empty();
@@ -248,6 +250,11 @@ impl SmokeRun {
 }
 
 impl PendingPage {
+    /// Returns what messages call a version of the page's application.
+    fn noun(&self) -> &'static str {
+        if self.is_of_program { "program" } else { "version" }
+    }
+
     /// Describes how the page has failed in the new version. `address` is where its redirects have led.
     fn describe(&self, failure: &PageResult, address: &Address) -> String {
         let Comparison { app, page, .. } = &self.comparison;
@@ -256,7 +263,7 @@ impl PendingPage {
         } else {
             format!(" (at {address})")
         };
-        format!("the new {} fails the smoke test of {}: GET {page} {failure}{place}", self.noun, app.name)
+        format!("the new {} fails the smoke test of {}: GET {page} {failure}{place}", self.noun(), app.name)
     }
 }
 
