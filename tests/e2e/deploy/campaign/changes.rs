@@ -81,6 +81,8 @@ pub(super) const ERROR_ON_EACH_PAGE: &str = "code.routes = ['* * 500']";
 pub(super) const MISSING_CART: &str = "code.routes = ['* /cart 404']";
 pub(super) const REDIRECT_TO_ITSELF: &str = "code.routes = ['* * 302 SELF']";
 pub(super) const MISSING_INDEX: &str = "code.remove = ['public/index.html']";
+pub(super) const MISTYPED_AUTH: &str = "app.auth = 'atuh.example'";
+pub(super) const OTHER_PORT: &str = "app.port = 8001";
 pub(super) const UNKNOWN_CANONICAL: &str =
     "app.domains = ['shop.example', 'www.shop.example', 'new.example']; app.canonical = 'new.example'";
 
@@ -177,7 +179,7 @@ const WRONG: Groups = &[
             "app.name = 'store'",
             "app.protocol = 'https'",
             "app.protocol = 'h2c'; app.health = 'unset'",
-            "app.port = 8001",
+            OTHER_PORT,
             "app.address = '127.0.0.2'",
             "app.address = '10.77.0.99'",
             "app.listen = 8080",
@@ -216,7 +218,7 @@ const WRONG: Groups = &[
             "app.rate = '1/h'; app.burst = 1",
             // The visitor needs the right password here too, because wrong ones would lock it out for a minute.
             "app.users = 'visitor.users'",
-            "app.auth = 'atuh.example'",
+            MISTYPED_AUTH,
             "app.max-body = 1",
             "app.request-headers = { X-Tenant = 'unknown' }",
             "app.headers = { Location = '/about' }",

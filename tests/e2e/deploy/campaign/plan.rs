@@ -35,20 +35,27 @@ impl Setup {
         kinds.into_iter().flat_map(|kind| pairs.map(|balancers| Self { kind, balancers })).collect()
     }
 
-    /// Returns the first step of this cluster, if it has a fixed one. These are the deploys that a short run must not
-    /// miss. Five can break a site while it passes the health check. The last one must succeed.
-    fn first_step(self) -> Option<Step> {
-        let deploy = |quality, text| Some(Step::deploy(Change::find(quality, text)));
+    /// Returns the fixed first steps of this cluster. These are the commands that a short run must not miss, because
+    /// each can break a site while it passes the health check.
+    fn first_steps(self) -> Vec<Step> {
+        let deploy = |quality, text| Step::deploy(Change::find(quality, text));
+        let without_reload = Step { fault: Some(Fault::CannotReload(1)), ..Step::deploy(Change::NONE) };
+
         match (self.kind, self.balancers) {
+            // A restart has no dry run, so it must find the fault after the switch.
             (Kind::AutoPort, [Proxy, Nginx]) => {
-                Some(Step { fault: Some(Fault::CannotReload(1)), ..Step::deploy(Change::NONE) })
+                vec![without_reload, Step { action: Action::Restart, ..without_reload }]
             }
-            (Kind::Files, [Proxy, Haproxy]) => deploy(Quality::Broken, changes::MISSING_INDEX),
-            (Kind::Php, [Nginx, Haproxy]) => deploy(Quality::Broken, changes::REDIRECT_TO_ITSELF),
-            (Kind::AutoPort, [Proxy, Proxy]) => deploy(Quality::Wrong, changes::UNKNOWN_CANONICAL),
-            (Kind::FixedPort, [Proxy, Nginx]) => deploy(Quality::Broken, changes::MISSING_CART),
-            (Kind::Php, [Proxy, Haproxy]) => Some(Step { fault: Some(Fault::Down(0)), ..Step::deploy(Change::NONE) }),
-            _ => None,
+            (Kind::AutoPort, [Proxy, Proxy]) => {
+                vec![deploy(Quality::Wrong, changes::UNKNOWN_CANONICAL), deploy(Quality::Wrong, changes::MISTYPED_AUTH)]
+            }
+            (Kind::Files, [Proxy, Haproxy]) => {
+                vec![deploy(Quality::Broken, changes::MISSING_INDEX), deploy(Quality::Wrong, changes::OTHER_PORT)]
+            }
+            (Kind::Php, [Nginx, Haproxy]) => vec![deploy(Quality::Broken, changes::REDIRECT_TO_ITSELF)],
+            (Kind::FixedPort, [Proxy, Nginx]) => vec![deploy(Quality::Broken, changes::MISSING_CART)],
+            (Kind::Php, [Proxy, Haproxy]) => vec![Step { fault: Some(Fault::Down(0)), ..Step::deploy(Change::NONE) }],
+            _ => Vec::new(),
         }
     }
 }
@@ -177,9 +184,9 @@ fn deal(mut plans: Vec<Plan>, length: usize, seed: u64) -> Vec<Plan> {
     plans
 }
 
-/// Returns a plan for each setup, with only its fixed first step.
+/// Returns a plan for each setup, with only its fixed first steps.
 fn beginnings() -> impl Iterator<Item = Plan> {
-    Setup::all().into_iter().map(|setup| Plan { setup, steps: Vec::from_iter(setup.first_step()) })
+    Setup::all().into_iter().map(|setup| Plan { setup, steps: setup.first_steps() })
 }
 
 pub(super) fn short(seed: u64) -> Vec<Plan> {
