@@ -326,7 +326,7 @@ fn check_apps(Catalog { apps, workers, query, deleted }: &mut Catalog) -> Result
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use scrimp_model::deploy::{Deploy, DeployOutcome, Takeover};
+    use scrimp_model::deploy::{Deploy, DeployOutcome, TAKEOVER_DEADLINE_MAX, Takeover};
 
     use super::*;
     use crate::keyring::samples;
@@ -399,7 +399,10 @@ mod tests {
         let port = Port::new(u16::MAX).unwrap();
         let apps = vec![name(0).parse().unwrap(); DEPLOY_APPS_MAX];
         record.deploys.watched =
-            vec![Takeover { old: port, new: port, deadline_seconds: u16::MAX, diverts_gets: true }; DEPLOY_APPS_MAX];
+            vec![
+                Takeover { old: port, new: port, deadline_seconds: TAKEOVER_DEADLINE_MAX, diverts_gets: true };
+                DEPLOY_APPS_MAX
+            ];
         record.deploys.last = Some(Deploy {
             number: u32::MAX,
             apps,
@@ -413,7 +416,12 @@ mod tests {
         assert_eq!(Record::decode(&record.encode()).unwrap().deploys, record.deploys);
         assert!(record.encode_outline().len() <= RECORD_BYTES_MAX);
 
-        record.deploys.watched.push(Takeover { old: port, new: port, deadline_seconds: u16::MAX, diverts_gets: true });
+        record.deploys.watched.push(Takeover {
+            old: port,
+            new: port,
+            deadline_seconds: TAKEOVER_DEADLINE_MAX,
+            diverts_gets: true,
+        });
         assert_eq!(Record::decode(&record.encode()), None);
     }
 

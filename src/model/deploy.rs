@@ -22,6 +22,10 @@ pub const REPORTED_SECTIONS_MAX: usize = 8;
 /// the 3 s that a balancer may need to find that it cannot connect to the program.
 pub const TRIAL: Duration = Duration::from_secs(4);
 
+/// Maximum of [`Takeover::deadline_seconds`], about 4.5 h. It is the largest number that takes two bytes on the wire,
+/// which lets the member record fit into a datagram.
+pub const TAKEOVER_DEADLINE_MAX: u16 = 16_383;
+
 /// Maximum length in bytes of [`Deploy::details`].
 const DETAILS_BYTES_MAX: usize = 240;
 

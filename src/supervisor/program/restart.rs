@@ -18,7 +18,9 @@ use std::time::Duration;
 use scrimp_config::{AppConfig, ProgramConfig};
 use scrimp_judge::deploy::{Watch, WatchState};
 use scrimp_model::app::{AppState, Transport};
-use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, DeployOutcome, FaultCounts, OnlyCheck, TRIAL, Takeover};
+use scrimp_model::deploy::{
+    DEPLOY_APPS_MAX, Deploy, DeployOutcome, FaultCounts, OnlyCheck, TAKEOVER_DEADLINE_MAX, TRIAL, Takeover,
+};
 use scrimp_model::name::{AppName, NodeName, Release};
 use scrimp_offer::feedback::COUNT_INTERVAL;
 use scrimp_offer::offering::{Baseline, Offering, SLOW_START_HINT};
@@ -983,7 +985,7 @@ async fn watch_responses(
 /// Pairs the old and the new port of each public HTTP application, so that balancers can compare the responses of the
 /// old and the new program. They cannot do that for other applications.
 fn takeovers(old_apps: &[AppConfig], new_apps: &[AppConfig], deadline: Duration) -> Vec<Takeover> {
-    let deadline_seconds = deadline.as_secs().max(1).try_into().unwrap_or(u16::MAX);
+    let deadline_seconds = deadline.as_secs().max(1).try_into().unwrap_or(u16::MAX).min(TAKEOVER_DEADLINE_MAX);
     let takeover = |new: &AppConfig| {
         let old = old_apps.iter().find(|old| old.app.name == new.app.name)?;
         Some(Takeover { old: old.app.port, new: new.app.port, deadline_seconds, diverts_gets: false })
