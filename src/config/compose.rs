@@ -286,7 +286,9 @@ mod tests {
         let given =
             crate::load(&Sources { apps: &specs, command: &program.command, ..sources }, Purpose::Inspect).unwrap();
 
-        assert_eq!((written.apps.len(), &written.apps), (4, &given.apps));
+        // Applications from arguments belong to no site.
+        let apps = Vec::from_iter(written.apps.iter().map(|app| crate::AppConfig { site: None, ..app.clone() }));
+        assert_eq!((apps.len(), &apps), (4, &given.apps));
         assert!(written.engine.is_some() && written.engine == given.engine);
         assert_eq!((&written.cluster.name, &written.node.name), (&cluster, &name));
         let process = ProcessConfig { site_variables: Vec::new(), ..written.programs[0].process.clone() };
