@@ -346,7 +346,7 @@ one, whose response the visitor gets. scrimp then compares the page in both prog
 if only the new one keeps failing or hanging. A POST goes only to the new one. Without such proof,
 the new program stays, and the command counts its failed, late and 4xx responses.
 
-A database or a program with a fixed port never runs twice. The old one is drained and stopped first.
+A database or a program with a fixed port never runs twice. The old one drains and stops first.
 Meanwhile, other machines serve its requests. If there are none, the requests wait for up to 5 s.
 The command says how long that gap was.
 
