@@ -52,7 +52,7 @@ impl Entrance {
     }
 }
 
-/// What a visitor requests.
+/// The URL that a visitor requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
     entrance: Entrance,

@@ -17,11 +17,11 @@ pub const QUERY_BYTES_MAX: usize = 16 + DEPLOY_APPS_MAX * (1 + APP_NAME_BYTES_MA
 pub struct Query {
     /// Grows with each query, so that the verdict on an earlier one is never taken for the verdict on this one.
     pub number: u32,
-    /// What the backend wants to know.
+    /// The question.
     pub question: Question,
 }
 
-/// What a backend wants to know from each balancer.
+/// The kinds of question that a backend can ask the balancers.
 // Gossip encodes a variant by its index, so never reorder them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Question {

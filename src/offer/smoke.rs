@@ -55,15 +55,18 @@ pub struct SmokeRun {
 #[derive(Debug, Default)]
 struct State {
     /// The pages that the new version has not passed yet.
-    pending: Vec<PendingPage>,
+    pending: Vec<TestedPage>,
+    /// The pages that the new version has passed.
+    passed: Vec<TestedPage>,
     /// The applications of the new version that have started.
     locations: Locations,
     /// The servers for the files of the new version, until the deploy ends.
     file_servers: Vec<scrimp_files::Server>,
 }
 
-#[derive(Debug, Clone)]
-struct PendingPage {
+/// One page at one domain, with its result in the old version.
+#[derive(Debug)]
+struct TestedPage {
     comparison: Comparison,
     /// The result of the old version before the deploy.
     before: PageResult,
@@ -71,13 +74,13 @@ struct PendingPage {
     is_of_program: bool,
 }
 
-/// What [`SmokeRun::check`] has found out about one page.
+/// The result of [`SmokeRun::check`] for one page.
 enum Finding {
     Passed,
     /// The page fails, but that is no regression. The message is for the user.
     Remark(String),
     /// The page leads to an application that has not started yet.
-    Postponed(Box<PendingPage>),
+    Postponed,
 }
 
 impl SmokeRun {
@@ -114,10 +117,10 @@ impl SmokeRun {
             // An application that scrimp does not run may be started later. Test it only if it responds now.
             let is_external = app.program.is_none() && app.files.is_none();
             let is_testable = !is_external || matches!(before, PageResult::Status(..));
-            is_testable.then_some(PendingPage { comparison, before, is_of_program: app.program.is_some() })
+            is_testable.then_some(TestedPage { comparison, before, is_of_program: app.program.is_some() })
         };
         let recordings: Vec<_> = comparisons.into_iter().map(record).collect();
-        let pages: Vec<Option<PendingPage>> = stream::iter(recordings).buffered(PARALLEL_PAGES).collect().await;
+        let pages: Vec<Option<TestedPage>> = stream::iter(recordings).buffered(PARALLEL_PAGES).collect().await;
 
         run.state.get_mut().pending = pages.into_iter().flatten().collect();
         run
@@ -142,21 +145,33 @@ impl SmokeRun {
         }
 
         let deadline = Instant::now() + limit;
-        let State { pending, locations, .. } = &mut *state;
-        let trials: Vec<_> =
-            pending.iter().map(|page| self.try_page(page.clone(), locations, replacement, deadline)).collect();
+        let State { pending, passed, locations, .. } = &mut *state;
+        let trials: Vec<_> = pending.iter().map(|page| self.try_page(page, locations, replacement, deadline)).collect();
         let findings: Vec<Finding> = stream::iter(trials).buffered(PARALLEL_PAGES).try_collect().await?;
 
-        pending.clear();
         let mut remarks = Vec::new();
-        for finding in findings {
+        for (page, finding) in std::mem::take(pending).into_iter().zip(findings) {
             match finding {
-                Finding::Passed => {}
+                Finding::Passed => passed.push(page),
                 Finding::Remark(remark) => remarks.push(remark),
-                Finding::Postponed(page) => pending.push(*page),
+                Finding::Postponed => pending.push(page),
             }
         }
         Ok(remarks)
+    }
+
+    /// Tests the pages again that have passed already. A page may depend on a program that has been replaced since, such
+    /// as the API behind a front end.
+    ///
+    /// # Errors
+    /// As for [`Self::check`].
+    pub async fn repeat(&self, limit: Duration) -> Result<(), String> {
+        let mut state = self.state.lock().await;
+        let State { pending, passed, .. } = &mut *state;
+        pending.append(passed);
+        drop(state);
+
+        self.check(&[], Replacement::InPlace, limit).await.map(|_| ())
     }
 
     /// Finds where a started application of the new version listens. For static files, starts a server of their own,
@@ -186,7 +201,7 @@ impl SmokeRun {
     /// Requests one page from the new version, with retries until `deadline`, and compares it with the old version.
     async fn try_page(
         &self,
-        page: PendingPage,
+        page: &TestedPage,
         locations: &Locations,
         replacement: Replacement,
         deadline: Instant,
@@ -194,7 +209,7 @@ impl SmokeRun {
         let mut trial = SmokeTrial::new(deadline);
         let (failure, address) = loop {
             let Some((result, address)) = visit(&self.new, &page.comparison.new, locations).await else {
-                return Ok(Finding::Postponed(Box::new(page)));
+                return Ok(Finding::Postponed);
             };
 
             match trial.record_result(result.clone(), Instant::now()) {
@@ -249,7 +264,7 @@ impl SmokeRun {
     }
 }
 
-impl PendingPage {
+impl TestedPage {
     /// Returns what messages call a version of the page's application.
     fn noun(&self) -> &'static str {
         if self.is_of_program { "program" } else { "version" }

@@ -193,7 +193,7 @@ impl Backend {
         let old_states = offering.offered().get();
         let old_refusals = refusals(&self.node.gossip.join.get());
 
-        // Test first what needs no new program: the static files, and the rules of the new site file.
+        // First test the pages that need no new program: static files, and responses from the rules of the site file.
         let without_program: Vec<AppConfig> =
             of_site(&new.apps, &site.name).filter(|app| app.program.is_none()).cloned().collect();
         let mut lines = self.test_pages(reference, &without_program, *limit).await?;
@@ -202,10 +202,15 @@ impl Backend {
         offering.note_users(&[self.programs.configs(), new.programs.clone()].concat());
 
         // Restart the programs one by one. Then test the pages that lead to a program that needed no restart.
+        let mut restarts = Vec::new();
         for target in targets(&site.name, &new, false) {
             let target = Target { smoke: Some(Arc::clone(&reference.smoke)), ..target };
-            lines.extend(self.restart(target, *limit, watch).await?);
+            restarts.extend(self.restart(target, *limit, watch).await?);
         }
+        if restarts.len() > 1 {
+            self.supervise(reference.smoke.repeat(*limit)).await??;
+        }
+        lines.extend(restarts);
         lines.extend(self.test_pages(reference, &self.apps_of_programs(&site.name, &new), *limit).await?);
 
         self.replace_files(&site.name, &new, &reference.baseline, *limit).await?;

@@ -209,7 +209,7 @@ impl Preview {
     }
 }
 
-/// What this balancer knows about the applications that a backend has asked about.
+/// This balancer's view of the applications that a backend has asked about.
 struct Rollout<'a> {
     member: &'a Member,
     question: &'a Question,
