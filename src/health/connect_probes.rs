@@ -36,6 +36,7 @@ use probe::{Reaction, TestRequest, TestResult};
 use scrimp_model::app::{AppState, Protocol, ProxyProtocol, Transport};
 use scrimp_model::backend::{BackendHealth, CONNECT_PROBE_TIMEOUT, ConnectFailure, HealthReason, Load};
 use scrimp_model::backoff::Backoff;
+use scrimp_model::member::NodeId;
 use scrimp_model::pool::{ConnectFailures, Endpoint, EndpointKey, Pools};
 use scrimp_sys::sock_diag::{KernelSockets, Traffic};
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
@@ -325,23 +326,33 @@ impl Probes {
         }
     }
 
-    /// Starts at most `free` probes that are due, the least recently probed first. Returns their endpoints, and the
+    /// Starts at most `free` probes that are due, the least recently probed first. Nodes take turns. Returns their endpoints, and the
     /// request to send if a connect is not enough. Forgets endpoints that are gone, not ready, or on an unresponsive
     /// node.
     fn start_due(&mut self, pools: &Pools, free: usize, now: Instant) -> Vec<(EndpointKey, Option<TestRequest>)> {
         self.by_endpoint.retain(|key, _| pools.endpoints.get(key).is_some_and(is_probed));
 
         let mut due = Vec::new();
+        let mut probes_of: HashMap<NodeId, usize> = HashMap::new();
         for (key, endpoint) in pools.endpoints.iter().filter(|(_, endpoint)| is_probed(endpoint)) {
             let traffic = is_by_kernel(endpoint, self.is_generating).then(|| self.sockets.to(key.1));
             let probe = self.by_endpoint.entry(key.clone()).or_default();
             probe.observe(&endpoint.load, traffic, now);
-            if probe.started.is_none() && probe.is_due(endpoint, now) {
+            if probe.started.is_some() {
+                *probes_of.entry(endpoint.node).or_default() += 1;
+            } else if probe.is_due(endpoint, now) {
                 due.push((probe.ended, key, endpoint));
             }
         }
 
+        // Prefer the nodes with the fewest probes. Otherwise one node with many silent ports could occupy all probes,
+        // and make each deploy on another node wait for its confirmation.
         due.sort_by_key(|(ended, ..)| *ended);
+        due.sort_by_cached_key(|(.., endpoint)| {
+            let count = probes_of.entry(endpoint.node).or_default();
+            *count += 1;
+            *count
+        });
         due.truncate(free);
 
         let start = |(_, key, endpoint): (Option<Instant>, &EndpointKey, &Endpoint)| {
@@ -410,7 +421,8 @@ impl Probes {
 mod tests {
     use std::io;
 
-    use scrimp_model::member::{Reach, Roster};
+    use scrimp_model::app::{App, Offer};
+    use scrimp_model::member::{Member, Reach, Roster};
     use scrimp_model::name::Port;
 
     use scrimp_model::pool::PoolInputs;
@@ -452,6 +464,31 @@ mod tests {
         fn failure(&self) -> Option<ConnectFailure> {
             self.probes.failures(&self.pools, self.now).into_values().next()
         }
+    }
+
+    #[test]
+    fn node_with_many_ports_does_not_occupy_all_probes() {
+        let mut roster =
+            Roster::of_one(([10, 0, 0, 1], 8080).into(), Protocol::Tcp, Port::new(8081).unwrap(), Reach::Answers);
+        let honest = roster.members[1].clone();
+        let (app, state) = honest.offer.as_ref().unwrap().apps[0].clone();
+        let at = |port| {
+            let port = Port::new(port).unwrap();
+            (App { name: format!("app-{port}").parse().unwrap(), port, listen: port, ..app.clone() }, state)
+        };
+        roster.members.push(Member {
+            id: NodeId(99),
+            name: "greedy".parse().ok(),
+            address: ([10, 0, 0, 2], 7377).into(),
+            offer: Some(Arc::new(Offer::new((9000..9200).map(at).collect()))),
+            ..honest.clone()
+        });
+
+        let now = Instant::now();
+        let pools = Pools::default().next(&roster, &PoolInputs::default(), now);
+        assert!(pools.endpoints.len() > 100, "{:?}", pools.refused.first());
+        let started = Probes::default().start_due(&pools, 2, now);
+        assert!(started.iter().any(|(key, _)| pools.endpoints[key].node == honest.id), "{started:?}");
     }
 
     const OK: TestResult = Ok(Reaction::Normal);
