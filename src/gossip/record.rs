@@ -312,7 +312,7 @@ fn check_apps(Catalog { apps, workers, query, deleted }: &mut Catalog) -> Result
 
     match query.as_mut().map(|query| &mut query.question) {
         Some(Question::DryRun(proposed)) => proposed.iter_mut().for_each(App::normalize),
-        Some(Question::Rollout(names)) if names.len() > DEPLOY_APPS_MAX => {
+        Some(Question::Rollout(names) | Question::Baseline(names)) if names.len() > DEPLOY_APPS_MAX => {
             return Err(format!("the query is about more than {DEPLOY_APPS_MAX} applications"));
         }
         _ => {}

@@ -31,14 +31,17 @@ pub enum Question {
     /// Has the balancer loaded the current offer, and can it connect to the ready applications with these names? An
     /// empty list means all applications.
     Rollout(Vec<AppName>),
+    /// Like `Rollout`, but about the old version. The balancer remembers the faults that it finds, and does not hold them
+    /// against the new version: it loses nothing when a version stops that it could not serve either.
+    Baseline(Vec<AppName>),
 }
 
 impl Question {
-    /// Creates a [`Question::Rollout`]. It covers all applications if `names` has more than [`DEPLOY_APPS_MAX`].
+    /// Returns the list for a question about `names`. That is empty, which means all applications, if `names` has more
+    /// than [`DEPLOY_APPS_MAX`].
     #[must_use]
-    pub fn rollout(names: &[AppName]) -> Self {
-        let fits = names.len() <= DEPLOY_APPS_MAX;
-        Self::Rollout(if fits { names.to_vec() } else { Vec::new() })
+    pub fn list(names: &[AppName]) -> Vec<AppName> {
+        if names.len() <= DEPLOY_APPS_MAX { names.to_vec() } else { Vec::new() }
     }
 
     /// Whether the question is about the application `name`.
@@ -46,7 +49,7 @@ impl Question {
     pub fn covers(&self, name: &AppName) -> bool {
         match self {
             Self::DryRun(apps) => apps.iter().any(|app| app.name == *name),
-            Self::Rollout(names) => names.is_empty() || names.contains(name),
+            Self::Rollout(names) | Self::Baseline(names) => names.is_empty() || names.contains(name),
         }
     }
 
@@ -55,7 +58,7 @@ impl Question {
     pub fn proposed_apps(&self) -> &[App] {
         match self {
             Self::DryRun(apps) => apps,
-            Self::Rollout(_) => &[],
+            Self::Rollout(_) | Self::Baseline(_) => &[],
         }
     }
 }

@@ -27,19 +27,18 @@ use std::time::{Duration, SystemTime};
 
 pub use drain::OwnFeedback;
 use overrides::Overrides;
-pub use rollout::Baseline;
 use scrimp_config::AppConfig;
 use scrimp_gossip::Gossip;
 use scrimp_health::Target;
 use scrimp_model::app::{App, AppState, Offer, Promotion, Protocol};
 use scrimp_model::deploy::Deploys;
 use scrimp_model::member::{Member, Role, Roster};
-use scrimp_model::name::{AppName, NodeName, Port, ProgramName, Release};
+use scrimp_model::name::{AppName, Port, ProgramName, Release};
 use scrimp_model::rollout::Query;
 use scrimp_model::tunnel::{LocalApps, LocalTarget};
 use scrimp_model::worker::{WORKERS_MAX, Worker};
 use scrimp_report::requests::{BackendAction, BackendError, BackendRequest};
-use scrimp_report::{LocalAppReport, NoticeReport, OfferProblem, Reaction};
+use scrimp_report::{LocalAppReport, NoticeReport, Reaction};
 use scrimp_sys::state_file::StateFile;
 use scrimp_sys::watch::Watched as _;
 use serde::{Deserialize, Serialize};
@@ -454,35 +453,6 @@ impl Offering {
 
         self.publish().await;
         drained
-    }
-
-    /// Returns the balancers that cannot connect to an application of this node.
-    pub fn unreachable_balancers(&self) -> Vec<NodeName> {
-        let report = self.gossip.join.get();
-        let unreachable =
-            report.offer_problems().filter(|(_, problem)| matches!(problem, OfferProblem::Unreachable(..)));
-        unreachable.map(|(balancer, _)| balancer.clone()).collect()
-    }
-
-    /// Waits until a balancer reports that it cannot connect to one of `apps`, and returns a message about it. Ignores
-    /// the balancers in `unreachable_balancers`.
-    pub async fn wait_for_unreachable(&self, apps: &[AppConfig], unreachable_balancers: &[NodeName]) -> String {
-        let affects_apps = |problem: &OfferProblem| apps.iter().any(|app| problem.is_unreachable(&app.app));
-        let mut join = self.gossip.join.clone();
-
-        loop {
-            let report = join.get_and_update();
-            let found = report
-                .offer_problems()
-                .find(|(name, problem)| affects_apps(problem) && !unreachable_balancers.contains(name));
-            if let Some((balancer, problem)) = found {
-                return format!("balancer {balancer} {problem}");
-            }
-
-            if join.changed().await.is_err() {
-                return std::future::pending().await;
-            }
-        }
     }
 
     /// Removes the drained applications of an old program from the offer. The balancers close open connections to them.

@@ -86,11 +86,13 @@ enum Finding {
 impl SmokeRun {
     /// Requests the pages of the smoke tests from the version of `site` that runs now. `new_apps` are all applications
     /// of the machine after the change. The pages are those of the site's applications that `is_tested` selects.
+    /// They have `limit` together, because the deploy may be the fix for an old version that hangs.
     pub async fn begin(
         offering: &Offering,
         site: Option<&SiteName>,
         new_apps: &[AppConfig],
         is_tested: impl Fn(&AppConfig) -> bool,
+        limit: Duration,
     ) -> Self {
         let old_apps = offering.apps();
         let is_own = |app: &&AppConfig| app.site.as_ref() == site;
@@ -108,11 +110,11 @@ impl SmokeRun {
             comparisons.extend(run.new.comparisons(&app.app, &run.old).into_iter().map(|one| (app, one)));
         }
 
-        // The deploy may be the fix for an old version that hangs, so limit the time for all its pages together.
-        let deadline = tokio::time::Instant::now() + SMOKE_TIMEOUT;
+        let deadline = tokio::time::Instant::now() + limit.max(SMOKE_TIMEOUT);
         let record = async |(app, comparison): (&AppConfig, Comparison)| {
-            let before = timeout_at(deadline, run.request_old(&comparison)).await;
-            let before = before.unwrap_or(PageResult::TimedOut(SMOKE_TIMEOUT));
+            // A page whose turn has not come must not count as broken, because that would excuse its new version.
+            let before = timeout_at(deadline, run.request_old_twice(&comparison)).await;
+            let before = before.unwrap_or_else(|_| PageResult::NotSent("the time is over".to_owned()));
 
             // An application that scrimp does not run may be started later. Test it only if it responds now.
             let is_external = app.program.is_none() && app.files.is_none();
@@ -252,6 +254,17 @@ impl SmokeRun {
                 Ok(Finding::Remark(format!("{description}, but {excuse}")))
             }
             _ => Ok(Finding::Passed),
+        }
+    }
+
+    /// Requests a page from the old version, and again if it fails at once. One stray error must not excuse the new
+    /// version.
+    async fn request_old_twice(&self, comparison: &Comparison) -> PageResult {
+        match self.request_old(comparison).await {
+            first @ (PageResult::Status(500.., _) | PageResult::Broken(_)) => {
+                better_result(first, self.request_old(comparison).await)
+            }
+            first => first,
         }
     }
 

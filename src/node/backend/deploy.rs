@@ -21,11 +21,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proof::{Reference, of_site};
+use proof::of_site;
 use scrimp_config::{AppConfig, Config, ProgramConfig, Reread, SiteFile, check_deploy};
 use scrimp_model::app::AppState;
 use scrimp_model::member::Role;
 use scrimp_model::name::{AppName, SiteName};
+use scrimp_offer::smoke::SmokeRun;
 use scrimp_report::requests::{DeployRequest, DeployStep, UNCHANGED};
 use scrimp_report::{JoinReport, OfferProblem};
 use scrimp_supervisor::program::Target;
@@ -54,8 +55,8 @@ pub(super) struct Deployment {
     file: Arc<File>,
     /// The timeout of each drain and each wait for a health check.
     limit: Duration,
-    /// The state of the site before the deploy. `None` until the step `DryRun`.
-    reference: Option<Reference>,
+    /// The smoke test, with the results of the old site. `None` until the step `DryRun`.
+    smoke: Option<Arc<SmokeRun>>,
 }
 
 impl Deployment {
@@ -63,7 +64,7 @@ impl Deployment {
         let site = SiteFile::read(name, SiteFile::candidate_path(name))?;
         let file = scrimp_sys::paths::open(&site.path).map_err(|error| error.to_string())?;
 
-        let deployment = Self { site, file: Arc::new(file), limit, reference: None };
+        let deployment = Self { site, file: Arc::new(file), limit, smoke: None };
         if deployment.is_abandoned() {
             return Err(INTERRUPTED.into());
         }
@@ -180,9 +181,8 @@ impl Backend {
     /// Applies the new site file of a deploy: restarts the programs whose settings have changed, and then applies the
     /// other settings. Returns one line of output for each restarted program, and one for the other settings.
     async fn apply_candidate(&mut self, deployment: &Deployment, watch: Option<Duration>) -> Result<String, String> {
-        let Deployment { site, limit, reference, .. } = deployment;
-        let reference =
-            reference.as_ref().ok_or("the dry run is missing: use the command of this backend's version")?;
+        let Deployment { site, limit, smoke, .. } = deployment;
+        let smoke = smoke.as_ref().ok_or("the dry run is missing: use the command of this backend's version")?;
         let mut new = self.read_site(site)?;
         self.keep_uses(&mut new);
 
@@ -196,7 +196,7 @@ impl Backend {
         // First test the pages that need no new program: static files, and responses from the rules of the site file.
         let without_program: Vec<AppConfig> =
             of_site(&new.apps, &site.name).filter(|app| app.program.is_none()).cloned().collect();
-        let mut lines = self.test_pages(reference, &without_program, *limit).await?;
+        let mut lines = self.test_pages(smoke, &without_program, *limit).await?;
 
         self.file_servers.announce(&old_apps, &new.apps);
         offering.note_users(&[self.programs.configs(), new.programs.clone()].concat());
@@ -204,16 +204,16 @@ impl Backend {
         // Restart the programs one by one. Then test the pages that lead to a program that needed no restart.
         let mut restarts = Vec::new();
         for target in targets(&site.name, &new, false) {
-            let target = Target { smoke: Some(Arc::clone(&reference.smoke)), ..target };
+            let target = Target { smoke: Some(Arc::clone(smoke)), ..target };
             restarts.extend(self.restart(target, *limit, watch).await?);
         }
         if restarts.len() > 1 {
-            self.supervise(reference.smoke.repeat(*limit)).await??;
+            self.supervise(smoke.repeat(*limit)).await??;
         }
         lines.extend(restarts);
-        lines.extend(self.test_pages(reference, &self.apps_of_programs(&site.name, &new), *limit).await?);
+        lines.extend(self.test_pages(smoke, &self.apps_of_programs(&site.name, &new), *limit).await?);
 
-        self.replace_files(&site.name, &new, &reference.baseline, *limit).await?;
+        self.replace_files(&site.name, &new, *limit).await?;
 
         // Drain the removed applications whose program scrimp does not run. The others are drained when their program
         // stops.
@@ -233,7 +233,7 @@ impl Backend {
                 .any(|app| app.app.name == *name && (app.program.is_some() || app.files.is_some() || was_ready(name)))
         };
         self.supervise(offering.wait_until_healthy(must_be_healthy, Instant::now() + *limit)).await??;
-        self.confirm_changes(reference, &old_apps, *limit).await?;
+        self.confirm_changes(&old_apps, *limit).await?;
 
         let is_newly_refused =
             |name: &AppName| !old_refusals.contains_key(name) && changed.iter().any(|app| app.app.name == *name);
@@ -317,8 +317,11 @@ impl Backend {
             }
         }
         self.wait_for_programs(site).await?;
+        if let Err(failure) = self.replace_files(site, &config, limit).await {
+            failures.push(failure);
+        }
 
-        // If the rollback of a program has failed, its new release still runs. Do not apply the old configuration then,
+        // If a part of the rollback has failed, its new release still runs. Do not apply the old configuration then,
         // because the old access rules may not protect the new release's paths.
         let outcome = if failures.is_empty() {
             self.apply(config).await

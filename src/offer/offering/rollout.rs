@@ -2,12 +2,11 @@
 //! [`scrimp_model::rollout`].
 //!
 //! 1. [`Offering::dry_run`] finds refused settings before any request is affected.
-//! 2. [`Offering::baseline`] records which balancers do not serve the old version either.
+//! 2. [`Offering::baseline`] has the balancers record the faults that the old version has too.
 //! 3. The deploy switches to the new version. Meanwhile the old one stays [in reserve](Offering::keep_in_reserve).
 //! 4. [`Offering::confirm`] waits until each running balancer has loaded the new version, and can connect to it.
 
 use std::collections::BTreeMap;
-use std::mem::discriminant;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,32 +31,23 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// The verdict of each running balancer. `None` for one that has not replied to the query.
 type Verdicts = BTreeMap<NodeName, Option<Verdict>>;
 
-/// The balancers' verdicts on the old version, before a deploy has changed anything.
-#[derive(Debug, Clone, Default)]
-pub struct Baseline(Verdicts);
-
-impl Baseline {
-    /// Returns the message of the first verdict that must stop the deploy.
-    fn find_failure(&self, verdicts: &Verdicts) -> Option<String> {
-        let describe = |(balancer, verdict): (&NodeName, &Option<Verdict>)| {
-            let verdict = verdict.as_ref().filter(|verdict| !self.excuses(balancer, verdict))?;
-            Some(verdict.failure(balancer)?.to_string())
-        };
-        verdicts.iter().find_map(describe)
-    }
-
-    /// Whether the balancer has refused the old version too, or could not connect to it either. It then loses nothing
-    /// when that version stops. That does not hold for one that cannot load a new file: it still uses the old version.
-    fn excuses(&self, balancer: &NodeName, verdict: &Verdict) -> bool {
-        let is_as_before = |before: &Verdict| discriminant(before) == discriminant(verdict);
-        !matches!(verdict, Verdict::CannotLoad(_))
-            && self.0.get(balancer).and_then(Option::as_ref).is_some_and(is_as_before)
-    }
+/// Returns the message of the first verdict that must stop the deploy.
+fn find_failure(verdicts: &Verdicts) -> Option<String> {
+    verdicts.iter().find_map(|(balancer, verdict)| Some(verdict.as_ref()?.failure(balancer)?.to_string()))
 }
 
 /// Returns a balancer that has not decided yet.
 fn find_undecided(verdicts: &Verdicts) -> Option<&NodeName> {
     verdicts.iter().find(|(_, verdict)| matches!(verdict, None | Some(Verdict::Pending))).map(|(balancer, _)| balancer)
+}
+
+fn is_complete(verdicts: &Verdicts) -> bool {
+    find_undecided(verdicts).is_none()
+}
+
+/// Whether the remaining verdicts cannot change the result: all have arrived, or one is a failure.
+fn is_decided(verdicts: &Verdicts) -> bool {
+    is_complete(verdicts) || find_failure(verdicts).is_some()
 }
 
 /// Keeps a query in the offer. Dropping it withdraws the query, even if the deploy is cancelled.
@@ -90,29 +80,42 @@ impl Offering {
             return Ok(());
         }
 
-        let baseline = Baseline::default();
-        let verdicts = self.ask(question, &baseline, EARLY_TIMEOUT).await;
-        baseline.find_failure(&verdicts).map_or(Ok(()), Err)
+        find_failure(&self.ask(question, is_decided, EARLY_TIMEOUT).await).map_or(Ok(()), Err)
     }
 
-    /// Asks the balancers how they serve the applications in `names` now. Without names, as before a first deploy, it
-    /// asks about the other applications of this node.
-    pub async fn baseline(&self, names: &[AppName]) -> Baseline {
-        if self.published.reports.get().is_empty() {
-            return Baseline::default();
+    /// Has the balancers record how they serve the applications in `names` now, before a deploy replaces them or adds
+    /// them.
+    pub async fn baseline(&self, names: &[AppName]) {
+        if !names.is_empty() && !self.published.reports.get().is_empty() {
+            self.ask(Question::Baseline(Question::list(names)), is_complete, EARLY_TIMEOUT).await;
         }
-
-        let is_complete = |verdicts: &Verdicts| find_undecided(verdicts).is_none();
-        Baseline(self.ask_until(Question::rollout(names), is_complete, EARLY_TIMEOUT).await)
     }
 
     /// Waits until each running balancer has loaded the applications in `names`, and has connected to them. That may
     /// take `limit`, but at least 30 s, in which the gossip finds out whether a silent balancer is down.
     ///
     /// # Errors
-    /// If a balancer fails in a way that `baseline` does not excuse, or does not reply in time. The message has its
-    /// name and its error.
-    pub async fn confirm(&self, names: &[AppName], baseline: &Baseline, limit: Duration) -> Result<(), String> {
+    /// As soon as a balancer has a fault that was not in the [baseline](Self::baseline), or if one does not reply in
+    /// time. The message has its name and its error.
+    pub async fn confirm(&self, names: &[AppName], limit: Duration) -> Result<(), String> {
+        self.roll_out(names, is_decided, limit).await
+    }
+
+    /// Like [`Self::confirm`], but waits for all balancers even if one has failed, because no other version is left to
+    /// return to.
+    ///
+    /// # Errors
+    /// If a balancer has a fault that was not in the baseline, or does not reply in time.
+    pub async fn confirm_rollback(&self, names: &[AppName], limit: Duration) -> Result<(), String> {
+        self.roll_out(names, is_complete, limit).await
+    }
+
+    async fn roll_out(
+        &self,
+        names: &[AppName],
+        is_enough: fn(&Verdicts) -> bool,
+        limit: Duration,
+    ) -> Result<(), String> {
         if names.is_empty() {
             return Ok(());
         }
@@ -120,14 +123,14 @@ impl Offering {
         self.wait_until_started(names).await;
 
         let limit = limit.max(DRAIN_TIMEOUT);
-        let verdicts = self.ask(Question::rollout(names), baseline, limit).await;
-        if let Some(failure) = baseline.find_failure(&verdicts) {
+        let verdicts = self.ask(Question::Rollout(Question::list(names)), is_enough, limit).await;
+        if let Some(failure) = find_failure(&verdicts) {
             return Err(failure);
         }
 
         match find_undecided(&verdicts) {
             Some(balancer) => Err(format!(
-                "balancer {balancer} runs, but has not confirmed within {limit:?} that it serves the new version: see \
+                "balancer {balancer} runs, but has not confirmed within {limit:?} that it serves this version: see \
                  `scrimp status` on that machine, or raise --deadline"
             )),
             None => Ok(()),
@@ -159,16 +162,9 @@ impl Offering {
         let _ = timeout(START_TIMEOUT, self.offered().wait_for(|reports| !reports.iter().any(is_starting))).await;
     }
 
-    /// Asks `question` until all balancers have decided, one has failed, or `limit` has passed.
-    async fn ask(&self, question: Question, baseline: &Baseline, limit: Duration) -> Verdicts {
-        let is_decided =
-            |verdicts: &Verdicts| find_undecided(verdicts).is_none() || baseline.find_failure(verdicts).is_some();
-        self.ask_until(question, is_decided, limit).await
-    }
-
     /// Puts `question` into the offer until `is_enough` accepts the verdicts, or `limit` has passed. Returns the last
     /// verdicts.
-    async fn ask_until(&self, question: Question, is_enough: impl Fn(&Verdicts) -> bool, limit: Duration) -> Verdicts {
+    async fn ask(&self, question: Question, is_enough: fn(&Verdicts) -> bool, limit: Duration) -> Verdicts {
         let _asking = Asking { offering: self.clone(), _turn: Arc::clone(&self.query_lock).lock_owned().await };
 
         let number = self.apps.get().queries.wrapping_add(1);

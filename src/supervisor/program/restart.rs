@@ -21,9 +21,9 @@ use scrimp_model::app::{AppState, Transport};
 use scrimp_model::deploy::{
     DEPLOY_APPS_MAX, Deploy, DeployOutcome, FaultCounts, OnlyCheck, TAKEOVER_DEADLINE_MAX, TRIAL, Takeover,
 };
-use scrimp_model::name::{AppName, NodeName, Release};
+use scrimp_model::name::{AppName, Release};
 use scrimp_offer::feedback::COUNT_INTERVAL;
-use scrimp_offer::offering::{Baseline, Offering, SLOW_START_HINT};
+use scrimp_offer::offering::{Offering, SLOW_START_HINT};
 use scrimp_offer::smoke::{Replacement, SmokeRun};
 use scrimp_report::requests::{BackendError, BackendReply};
 use scrimp_report::{LocalAppReport, ProgramReport};
@@ -330,7 +330,8 @@ impl ProgramSupervisor {
             let is_replaced = |app: &AppConfig| {
                 app.program == Some(self.name()) && (app.has_auto_port || restart.strategy != Strategy::Overlap)
             };
-            let smoke = SmokeRun::begin(offering, restart.config.site.as_ref(), &offering.apps(), is_replaced).await;
+            let site = restart.config.site.as_ref();
+            let smoke = SmokeRun::begin(offering, site, &offering.apps(), is_replaced, restart.deadline).await;
             restart.smoke = Some(Arc::new(smoke));
         }
 
@@ -477,8 +478,11 @@ impl ProgramSupervisor {
     /// Starts a new program at other ports, and switches the traffic to it. Rolls back to the old program if the new
     /// one fails its trial.
     async fn restart_with_overlap(&mut self, restart: &mut Restart) -> RestartResult {
+        // A deploy has had the balancers record their baseline already, for all applications of its site.
         let old_names: Vec<AppName> = self.apps().into_iter().map(|app| app.app.name).collect();
-        let (started, baseline) = tokio::join!(self.start_next(restart), self.shared.offering.baseline(&old_names));
+        let baseline = self.shared.offering.baseline(if restart.is_deploy() { &[] } else { &old_names });
+        let (started, ()) = tokio::join!(self.start_next(restart), baseline);
+
         let (new, new_apps) = match started {
             Ok(started) => started,
             Err(reason) => {
@@ -487,7 +491,6 @@ impl ProgramSupervisor {
             }
         };
         let new_pid = new.id().unwrap_or_default();
-        let unreachable_balancers = self.shared.offering.unreachable_balancers();
 
         // Tell the balancers about `--watch` before traffic is switched: they must know which old program to compare
         // the new one with before it gets its first request.
@@ -503,7 +506,7 @@ impl ProgramSupervisor {
             info!("restart: process {new_pid} takes over from process {old_pid}");
         }
 
-        let verdict = self.run_trial(restart, &new_apps, &baseline, &unreachable_balancers).await;
+        let verdict = self.run_trial(restart, &new_apps).await;
 
         let has_lost_old = self.previous.take_if(Program::has_ended).is_some();
         let mut result = match (verdict, self.obstacle_to_rollback(&old_apps)) {
@@ -592,14 +595,12 @@ impl ProgramSupervisor {
     }
 
     /// Monitors the new program, which serves `new_apps`, until the balancers have confirmed it and its trial period is
-    /// over. `baseline` and `unreachable_balancers` show which balancers could not serve the old program either.
-    /// Returns the request statistics with `--watch`, and otherwise `None`. An error says why the program has failed.
+    /// over. Returns the request statistics with `--watch`, and otherwise `None`. An error says why the program has
+    /// failed.
     async fn run_trial(
         &mut self,
         restart: &mut Restart,
         new_apps: &[AppConfig],
-        baseline: &Baseline,
-        unreachable_balancers: &[NodeName],
     ) -> Result<Option<WatchResult>, String> {
         // A trial period is useless without a rollback. `scrimp restart` can only roll back to an old process that
         // still runs, while a deploy can restore the previous programs itself.
@@ -615,7 +616,7 @@ impl ProgramSupervisor {
         let offering = &self.shared.offering;
         let confirmed = async {
             let names: Vec<AppName> = new_apps.iter().map(|app| app.app.name.clone()).collect();
-            offering.confirm(&names, baseline, restart.deadline).await?;
+            offering.confirm(&names, restart.deadline).await?;
             offering.keep_in_reserve(&[]).await;
             Ok(())
         };
@@ -631,7 +632,6 @@ impl ProgramSupervisor {
         tokio::select! {
             biased;
             status = exit_status(&mut self.program) => Err(restart.exit_text(status)),
-            report = self.shared.offering.wait_for_unreachable(new_apps, unreachable_balancers) => Err(report),
             failure = self.shared.offering.wait_for_health_failure(new_apps) => Err(format!("in the new program, {failure}")),
             verdict = passed => verdict,
             () = restart.reply.closed(), if is_deploy => Err("the deploy was interrupted".to_owned()),

@@ -9,7 +9,6 @@ use std::time::Duration;
 use scrimp_config::{AppConfig, Config};
 use scrimp_model::app::App;
 use scrimp_model::name::SiteName;
-use scrimp_offer::offering::Baseline;
 use scrimp_supervisor::program::choose_ports;
 use tracing::warn;
 
@@ -21,13 +20,7 @@ impl Backend {
     ///
     /// # Errors
     /// If a new server cannot start, or a balancer does not confirm it within `limit`.
-    pub(super) async fn replace_files(
-        &mut self,
-        site: &SiteName,
-        new: &Config,
-        baseline: &Baseline,
-        limit: Duration,
-    ) -> Result<(), String> {
+    pub(super) async fn replace_files(&mut self, site: &SiteName, new: &Config, limit: Duration) -> Result<(), String> {
         let running = self.offering.apps();
         let has_new_settings = |next: &&AppConfig| predecessor(&running, next).is_some_and(|old| differs(old, next));
         let changed: Vec<AppConfig> = of_site(&new.apps, site).filter(has_new_settings).cloned().collect();
@@ -40,18 +33,18 @@ impl Backend {
 
         // The old server holds a fixed port until it has stopped. So the new one serves at a free port first.
         let at_free_ports = with_free_ports(&changed, self.offering.apps())?;
-        self.switch_files(at_free_ports, baseline, limit).await?;
+        self.switch_files(at_free_ports, limit).await?;
 
         let with_fixed_port: Vec<AppConfig> = changed.into_iter().filter(|app| !app.has_auto_port).collect();
         if with_fixed_port.is_empty() {
             return Ok(());
         }
-        self.switch_files(with_fixed_port, baseline, limit).await
+        self.switch_files(with_fixed_port, limit).await
     }
 
     /// Starts servers for `next`, moves the traffic to them, and stops the servers that they replace. After a failure,
     /// it moves the traffic back, and stops the new servers.
-    async fn switch_files(&mut self, next: Vec<AppConfig>, baseline: &Baseline, limit: Duration) -> Result<(), String> {
+    async fn switch_files(&mut self, next: Vec<AppConfig>, limit: Duration) -> Result<(), String> {
         let offering = self.offering.clone();
         self.file_servers.add(&next)?;
 
@@ -66,7 +59,7 @@ impl Backend {
 
         offering.keep_in_reserve(&offering.apps()).await;
         let old = offering.exchange(None, &next).await;
-        let outcome = self.supervise(offering.confirm(&names(next.iter()), baseline, limit)).await.flatten();
+        let outcome = self.supervise(offering.confirm(&names(next.iter()), limit)).await.flatten();
 
         let unused = if outcome.is_ok() { old } else { offering.exchange(None, &old).await };
         offering.keep_in_reserve(&[]).await;
@@ -74,12 +67,13 @@ impl Backend {
         outcome
     }
 
-    /// Stops the servers of `apps` once no balancer uses them, or after `limit`. Stops them at once if the deploy is
-    /// interrupted.
+    /// Stops the servers of `apps` once no balancer uses them, or after `limit`.
     async fn stop_files(&mut self, apps: &[AppConfig], limit: Duration) {
         let offering = self.offering.clone();
         let _ = offering.start_checking_next(Vec::new());
 
+        // Finish the drain even if `scrimp deploy` has exited. `supervise` notices that only while there is a deployment.
+        let deployment = self.deployment.take();
         if let Ok(Err(balancers)) = self.supervise(offering.drain_old(apps, limit)).await {
             warn!("stopping the replaced file server after {limit:?}, although {balancers}");
         }
@@ -87,6 +81,7 @@ impl Backend {
 
         let stopped = self.file_servers.remove(apps).finish();
         let _ = self.supervise(stopped).await;
+        self.deployment = deployment;
     }
 }
 

@@ -7,24 +7,16 @@ use std::time::Duration;
 use scrimp_config::{AppConfig, Config};
 use scrimp_model::app::App;
 use scrimp_model::name::{AppName, SiteName};
-use scrimp_offer::offering::Baseline;
 use scrimp_offer::smoke::{Replacement, SmokeRun};
 
 use super::{Backend, Deployment};
 
-/// The state of a site before a deploy, with which its new version is compared.
-#[derive(Clone)]
-pub(super) struct Reference {
-    pub(super) smoke: Arc<SmokeRun>,
-    /// How the balancers have served the old version.
-    pub(super) baseline: Baseline,
-}
-
 impl Backend {
-    /// Asks the balancers whether they would serve the new site file, and records the [`Reference`]. This comes before
+    /// Asks the balancers whether they would serve the new site file, and records how the old site works. This comes before
     /// the migration, which could break the old version, and cannot be undone.
     pub(super) async fn dry_run(&mut self, deployment: Deployment) -> Result<String, String> {
         let site = &deployment.site.name;
+        let limit = deployment.limit;
         let mut new = self.read_site(&deployment.site)?;
         let new_apps = self.programs.state().continue_in(&mut new)?;
         let offering = self.offering.clone();
@@ -33,20 +25,21 @@ impl Backend {
         // Balancers must load an application if its settings change, or if its new program gets another port.
         let needs_loading = |app: &&AppConfig| is_at_new_port(app) || old_apps.iter().all(|old| old.app != app.app);
         let proposed: Vec<App> = of_site(&new_apps, site).filter(needs_loading).map(|app| app.app.clone()).collect();
-        let old_names = names(of_site(&old_apps, site));
+        let mut involved = names(of_site(&old_apps, site).chain(of_site(&new_apps, site)));
+        involved.sort();
+        involved.dedup();
 
         let ask_balancers = async {
-            if proposed.is_empty() {
-                return Ok(Baseline::default());
+            if !proposed.is_empty() {
+                offering.dry_run(proposed).await?;
+                offering.baseline(&involved).await;
             }
-            offering.dry_run(proposed).await?;
-            Ok::<_, String>(offering.baseline(&old_names).await)
+            Ok::<_, String>(())
         };
-        let record_pages = async { Ok(SmokeRun::begin(&offering, Some(site), &new_apps, |_| true).await) };
-        let (baseline, smoke) = self.supervise(async { tokio::try_join!(ask_balancers, record_pages) }).await??;
+        let record_pages = async { Ok(SmokeRun::begin(&offering, Some(site), &new_apps, |_| true, limit).await) };
+        let ((), smoke) = self.supervise(async { tokio::try_join!(ask_balancers, record_pages) }).await??;
 
-        let reference = Some(Reference { smoke: Arc::new(smoke), baseline });
-        self.deployment = Some(Deployment { reference, ..deployment });
+        self.deployment = Some(Deployment { smoke: Some(Arc::new(smoke)), ..deployment });
         Ok(String::new())
     }
 
@@ -54,11 +47,11 @@ impl Backend {
     /// earlier. Returns one line for each page that fails, but does not stop the deploy.
     pub(super) async fn test_pages(
         &mut self,
-        reference: &Reference,
+        smoke: &SmokeRun,
         started: &[AppConfig],
         limit: Duration,
     ) -> Result<Vec<String>, String> {
-        self.supervise(reference.smoke.check(started, Replacement::Alongside, limit)).await?
+        self.supervise(smoke.check(started, Replacement::Alongside, limit)).await?
     }
 
     /// Returns the applications of `site` in `new` whose programs a deploy has started or kept, with their current ports.
@@ -72,17 +65,12 @@ impl Backend {
     }
 
     /// Waits until the balancers serve the applications that differ from `old_apps`.
-    pub(super) async fn confirm_changes(
-        &mut self,
-        reference: &Reference,
-        old_apps: &[AppConfig],
-        limit: Duration,
-    ) -> Result<(), String> {
+    pub(super) async fn confirm_changes(&mut self, old_apps: &[AppConfig], limit: Duration) -> Result<(), String> {
         let offering = self.offering.clone();
         let is_changed = |app: &&AppConfig| old_apps.iter().all(|old| old.app != app.app);
         let changed = names(offering.apps().iter().filter(is_changed));
 
-        self.supervise(offering.confirm(&changed, &reference.baseline, limit)).await?
+        self.supervise(offering.confirm(&changed, limit)).await?
     }
 
     /// Waits until the balancers serve the old version of `site` again. Returns a warning if one of them does not.
@@ -94,7 +82,7 @@ impl Backend {
         let offering = self.offering.clone();
         let restored = names(of_site(&offering.apps(), site));
 
-        let confirmed = self.supervise(offering.confirm(&restored, &Baseline::default(), limit)).await?;
+        let confirmed = self.supervise(offering.confirm_rollback(&restored, limit)).await?;
         Ok(confirmed.err().map(|failure| format!("warning: after the rollback, {failure}")))
     }
 }

@@ -5,16 +5,19 @@
 //!  dry run:  compute pools that are never published ──► ask the generator ──► verdict
 //!  rollout:  wait for a probe of each endpoint ──► wait until the proxy or nginx uses the pools ──► verdict
 //! ```
+//!
+//! A baseline takes the steps of a rollout, but only records the faults that it finds.
 
-use std::collections::{BTreeSet, HashMap};
+mod rollout;
+
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use scrimp_generate::dry_run::{self, DryRun};
+use rollout::{KnownFaults, Rollout};
+use scrimp_generate::dry_run::DryRun;
 use scrimp_model::Failure;
-use scrimp_model::app::{App, AppState, Offer, Protocol};
-use scrimp_model::backend::CONNECT_PROBE_TIMEOUT;
+use scrimp_model::app::{App, AppState, Offer};
 use scrimp_model::member::{Member, NodeId, Roster};
 use scrimp_model::pool::{PoolInputs, Pools, Refused, Route};
 use scrimp_model::rollout::{Query, Question};
@@ -46,12 +49,14 @@ pub(crate) struct Verdicts {
     serving: watch::Receiver<Serving>,
     /// The number of each backend's query, and how far this balancer has got with it.
     progress: HashMap<NodeId, (u32, Stage)>,
+    /// The faults that each backend's applications had before their last deploy.
+    baselines: HashMap<NodeId, KnownFaults>,
 }
 
 enum Stage {
     /// A dry run waits for the generator.
     Checking(oneshot::Receiver<Verdict>),
-    /// A dry run has this result.
+    /// A dry run or a baseline has this result.
     Done(Verdict),
     /// A rollout has waited since this time for the probes of its endpoints.
     Connecting(Instant),
@@ -61,7 +66,7 @@ enum Stage {
 
 impl Verdicts {
     pub(crate) fn new(serving: watch::Receiver<Serving>) -> Self {
-        Self { serving, progress: HashMap::new() }
+        Self { serving, progress: HashMap::new(), baselines: HashMap::new() }
     }
 
     /// Begins the queries that are new in `roster`, and forgets those that are gone. `pools` were computed from
@@ -69,11 +74,12 @@ impl Verdicts {
     pub(super) async fn begin(&mut self, roster: &Arc<Roster>, pools: &Arc<Pools>, inputs: &PoolInputs) -> Duration {
         let mut known = std::mem::take(&mut self.progress);
         let mut cost = Duration::ZERO;
+        self.baselines.retain(|node, _| roster.members.iter().any(|member| member.id == *node));
 
         for (member, query) in queries(roster) {
             let stage = match (known.remove(&member.id), &query.question) {
                 (Some((number, stage)), _) if number == query.number => stage,
-                (_, Question::Rollout(_)) => Stage::Connecting(Instant::now()),
+                (_, Question::Rollout(_) | Question::Baseline(_)) => Stage::Connecting(Instant::now()),
                 (_, Question::DryRun(apps)) => {
                     let preview = Preview { node: member.id, apps: apps.clone(), inputs: inputs.clone() };
                     let (stage, took) = self.dry_run(preview, Arc::clone(roster), Arc::clone(pools)).await;
@@ -126,8 +132,9 @@ impl Verdicts {
             let Some((_, stage)) = self.progress.get_mut(&member.id) else { continue };
             let feedback = by_node.entry(member.id).or_default();
 
-            let rollout = Rollout { member, question: &query.question, problems: &feedback.problems, pools };
-            let verdict = stage.advance(&rollout, &serving);
+            let rollout =
+                Rollout { member, question: &query.question, problems: &feedback.problems, pools, serving: &serving };
+            let verdict = stage.advance(&rollout, self.baselines.entry(member.id).or_default());
             is_pending |= verdict == Verdict::Pending;
             feedback.verdict = Some(verdict);
         }
@@ -144,22 +151,26 @@ fn queries(roster: &Roster) -> impl Iterator<Item = (&Member, &Query)> {
 
 impl Stage {
     /// Moves on as far as possible, and returns the verdict so far.
-    fn advance(&mut self, rollout: &Rollout<'_>, serving: &Serving) -> Verdict {
+    fn advance(&mut self, rollout: &Rollout<'_>, baseline: &mut KnownFaults) -> Verdict {
         loop {
             *self = match self {
                 Self::Done(verdict) => return verdict.clone(),
                 Self::Checking(reply) => match reply.try_recv() {
                     Ok(verdict) => Self::Done(verdict),
                     Err(TryRecvError::Empty) => return Verdict::Pending,
-                    // The generator was too busy, or a reload has replaced it. A dry run only fails a deploy early: the
+                    // The generator was too busy, or a reload has replaced it. Its checks only fail a deploy early: the
                     // query after the switch finds the same faults.
                     Err(TryRecvError::Closed) => Self::Done(Verdict::Passed),
                 },
-                Self::Connecting(since) => match rollout.check_connections(serving, since.elapsed()) {
-                    Verdict::Passed => Self::Loading(rollout.pools.revision),
-                    verdict => return verdict,
-                },
-                Self::Loading(revision) => return rollout.check_loaded(serving, *revision),
+                Self::Connecting(since) if rollout.is_probed(since.elapsed()) => Self::Loading(rollout.pools.revision),
+                Self::Loading(revision) if rollout.is_loaded(*revision) => {
+                    if !matches!(rollout.question, Question::Baseline(_)) {
+                        return rollout.judge(baseline);
+                    }
+                    rollout.record(baseline);
+                    Self::Done(Verdict::Passed)
+                }
+                Self::Connecting(_) | Self::Loading(_) => return Verdict::Pending,
             };
         }
     }
@@ -206,108 +217,5 @@ impl Preview {
         let is_own =
             |route: &Route| is_proposed(&route.pool.app) && name.is_some_and(|name| route.nodes.contains(name));
         Ok(next.routes.into_iter().filter(is_own).collect())
-    }
-}
-
-/// This balancer's view of the applications that a backend has asked about.
-struct Rollout<'a> {
-    member: &'a Member,
-    question: &'a Question,
-    /// The problems that this balancer reports to the backend.
-    problems: &'a [OfferProblem],
-    pools: &'a Pools,
-}
-
-impl Rollout<'_> {
-    /// Returns the applications of the question that this balancer is expected to send requests to.
-    fn apps(&self, serving: &Serving) -> Vec<&App> {
-        // scrimp relays internal applications itself, even in generate mode.
-        let is_supported = |app: &App| match serving {
-            Serving::Generate { report, .. } if !app.is_internal() => {
-                report.get().transports.contains(&app.protocol.transport())
-            }
-            _ => true,
-        };
-
-        let offered = self.member.offer.iter().flat_map(|offer| &offer.apps);
-        let ready = offered.filter(|(_, state)| matches!(state, AppState::Ready | AppState::Busy)).map(|(app, _)| app);
-        ready.filter(|app| self.question.covers(&app.name) && is_supported(app)).collect()
-    }
-
-    /// Checks that a probe has reached each application. `waited` is the time since the backend has asked.
-    fn check_connections(&self, serving: &Serving, waited: Duration) -> Verdict {
-        let check = |app: &App| {
-            // Give a new tunnel or a restarted application the usual time, before a failure counts.
-            if let Some(problem) = self.problems.iter().find(|problem| problem.is_unreachable(app)) {
-                let has_lasted = waited >= CONNECT_PROBE_TIMEOUT;
-                return if has_lasted { Verdict::CannotConnect(problem.failure().into()) } else { Verdict::Pending };
-            }
-
-            // A refused application has no endpoint to probe, and UDP cannot be probed.
-            let key = (app.name.clone(), self.pools.address_of(self.member, app));
-            let is_done = match self.pools.endpoints.get(&key) {
-                Some(endpoint) => app.protocol == Protocol::Udp || endpoint.load.is_probed.load(Ordering::Relaxed),
-                None => self.refusal(app).is_some(),
-            };
-            if is_done { Verdict::Passed } else { Verdict::Pending }
-        };
-
-        self.apps(serving).into_iter().map(check).max().unwrap_or(Verdict::Passed)
-    }
-
-    /// Checks that the proxy or the generated file serves each application, with at least `revision` of the pools.
-    fn check_loaded(&self, serving: &Serving, revision: u64) -> Verdict {
-        let check = |app: &App| {
-            let loaded = match serving {
-                _ if app.is_internal() => Verdict::Passed,
-                Serving::NotYet => Verdict::Pending,
-                Serving::Proxy { counters, .. } if counters.revision.get() < revision => Verdict::Pending,
-                Serving::Proxy { listeners, .. } => check_port(app, &listeners.get()),
-                Serving::Generate { report, .. } => self.check_file(app, &report.get(), revision),
-            };
-
-            match self.refusal(app) {
-                Some(problem) if loaded == Verdict::Passed => Verdict::Refuses(problem.failure().into()),
-                _ => loaded,
-            }
-        };
-
-        // Wait for all applications, so that a harmless refusal of one does not hide that another cannot be loaded.
-        let verdicts: Vec<Verdict> = self.apps(serving).into_iter().map(check).collect();
-        if verdicts.contains(&Verdict::Pending) {
-            return Verdict::Pending;
-        }
-        verdicts.into_iter().max().unwrap_or(Verdict::Passed)
-    }
-
-    /// Checks that nginx or HAProxy has loaded a file that serves `app`, from at least `revision` of the pools.
-    fn check_file(&self, app: &App, report: &GenerateReport, revision: u64) -> Verdict {
-        if report.revision < revision {
-            return Verdict::Pending;
-        }
-
-        // A stopped nginx or HAProxy needs no old program: it loads the new file when it starts.
-        if let Some(error) = &report.error
-            && !report.is_down
-        {
-            return dry_run::cannot_load(error);
-        }
-
-        let is_own = |nodes: &BTreeSet<_>| self.member.name.as_ref().is_some_and(|own| nodes.contains(own));
-        let unserved = report.unserved.iter().find(|route| route.app == app.name && is_own(&route.nodes));
-        unserved.map_or(Verdict::Passed, dry_run::refuses)
-    }
-
-    fn refusal(&self, app: &App) -> Option<&OfferProblem> {
-        self.problems.iter().find(|problem| matches!(problem, OfferProblem::Refused(name, _) if *name == app.name))
-    }
-}
-
-/// Checks that the proxy has opened the listen port of `app`.
-fn check_port(app: &App, listeners: &[ListenReport]) -> Verdict {
-    let is_own = |port: &&ListenReport| port.port == app.listen && port.transport == app.protocol.transport();
-    match listeners.iter().filter(is_own).find_map(|port| port.error.clone()) {
-        Some(error) => Verdict::Refuses(OfferProblem::Refused(app.name.clone(), error.into()).failure().into()),
-        None => Verdict::Passed,
     }
 }
