@@ -287,7 +287,7 @@ mod tests {
             crate::load(&Sources { apps: &specs, command: &program.command, ..sources }, Purpose::Inspect).unwrap();
 
         // Applications from arguments belong to no site.
-        let apps = Vec::from_iter(written.apps.iter().map(|app| crate::AppConfig { site: None, ..app.clone() }));
+        let apps = Vec::from_iter(written.apps.iter().map(|app| AppConfig { site: None, ..app.clone() }));
         assert_eq!((apps.len(), &apps), (4, &given.apps));
         assert!(written.engine.is_some() && written.engine == given.engine);
         assert_eq!((&written.cluster.name, &written.node.name), (&cluster, &name));
