@@ -433,7 +433,7 @@ impl<'a> RouteBuilder<'a> {
     ///
     /// A route cannot stay if it has expired or was deleted, if one of its nodes still offers the application, or if
     /// the offer of one of its backends is refused. A TCP or UDP route stays only if it had no backend or is in
-    /// maintenance.
+    /// maintenance. A deleted route does stay if a broader one would get its requests.
     pub(super) fn orphans(&self) -> Vec<&'a Route> {
         let now = self.now;
         let refused: HashSet<_> = self.refused.iter().map(|refused| (&refused.app, refused.node)).collect();
@@ -443,18 +443,31 @@ impl<'a> RouteBuilder<'a> {
             let is_refused = |node| refused.contains(&(app, node));
             route.nodes.iter().any(|node| self.claimants.contains(&(app.clone(), node.clone())))
                 || route.pool.all_backends().any(|backend| is_refused(backend.node))
-                || self.deletions.covers(route)
+                || (self.deletions.covers(route) && !self.has_broader_route(route))
         };
 
         let may_stay = |route: &Route| {
             let Route { transport, pool, .. } = route;
             let is_worth_keeping =
                 *transport == Transport::Http || pool.backends.is_empty() || pool.drained_since.is_some();
-            let has_expired = route.ends_at.is_some_and(|ends_at| ends_at <= now);
+            let has_expired =
+                route.ends_at.is_some_and(|ends_at| ends_at <= now) && !self.deletions.is_in_progress(route);
             is_worth_keeping && route.https != AutoHttps::Copy && !has_expired
         };
 
         self.known.values().copied().filter(|route| !is_withdrawn(route) && may_stay(route)).collect()
+    }
+
+    /// Whether one of the claimed routes would get the HTTP requests of `route` without it.
+    fn has_broader_route(&self, route: &Route) -> bool {
+        let covers = |other: &Route| {
+            let covers_host = match (&other.domain, &route.domain) {
+                (Some(broad), Some(narrow)) => broad.covers(narrow),
+                (broad, _) => broad.is_none(),
+            };
+            other.listen == route.listen && covers_host && other.path.covers(route.path.as_str())
+        };
+        route.transport == Transport::Http && self.routes.iter().any(covers)
     }
 
     /// Keeps the routes that no member claims any more ([`Self::orphans`]) for a while, without backends. Skips those
@@ -478,7 +491,11 @@ impl<'a> RouteBuilder<'a> {
         let active = names(|member| member.offer.is_some() && member.state.is_active());
 
         for route in orphans {
-            self.keep_route(route, &heard, &active);
+            if self.deletions.covers(route) {
+                self.close_deleted_route(route);
+            } else {
+                self.keep_route(route, &heard, &active);
+            }
         }
         self.routes.sort_by_cached_key(Route::key);
     }
@@ -509,6 +526,23 @@ impl<'a> RouteBuilder<'a> {
                 orphans.retain(|route| !is_of_node(route));
             }
         }
+    }
+
+    /// Keeps a deleted route in maintenance until [`ROUTE_KEPT`] after its application is gone. Its rules may have
+    /// protected a path that the program of a broader route still serves, or serves again after a rollback.
+    fn close_deleted_route(&mut self, route: &'a Route) {
+        let claim = Claim {
+            offered: vec![Arc::clone(&route.pool.settings)],
+            first_domain: route.pool.site.clone(),
+            drained_since: route.pool.drained_since.or(Some(self.now)),
+            ..Claim::default()
+        };
+        let pool = self.pool(route.pool.app.clone(), claim, route.pool.rules.clone(), Some(&route.pool));
+
+        let latest_end = self.now + ROUTE_KEPT;
+        let earlier_end = if self.deletions.is_in_progress(route) { None } else { route.ends_at };
+        let ends_at = Some(earlier_end.map_or(latest_end, |end| end.min(latest_end)));
+        self.routes.push(Route { pool, ends_at, https: AutoHttps::None, ..route.clone() });
     }
 
     /// Adds a route that no member claims, with an empty pool and the time at which it expires. Adds nothing if the

@@ -19,6 +19,8 @@ const LISTED_MAX: usize = 1024;
 /// The applications that the nodes of a roster have deleted.
 pub(super) struct Deletions<'a> {
     by_node: HashSet<(&'a AppName, &'a NodeName)>,
+    /// The entries of `by_node` that the node still offers, because they drain or their deploy has not finished.
+    still_offered: HashSet<(&'a AppName, &'a NodeName)>,
     /// The applications from service discovery that this balancer has deleted from its own configuration.
     listed: HashSet<&'a AppName>,
 }
@@ -27,9 +29,13 @@ impl<'a> Deletions<'a> {
     /// Collects the deletions from the latest process of each node. `last` are the previous pools.
     pub(super) fn new(roster: &'a Roster, last: &'a Pools) -> Self {
         let mut by_node = HashSet::new();
+        let mut still_offered = HashSet::new();
         for member in roster.last_runs() {
             if let (Some(node), Some(offer)) = (&member.name, &member.offer) {
                 by_node.extend(offer.deleted.iter().map(|app| (app, node)));
+
+                let offered = offer.apps.iter().map(|(app, _)| (&app.name, node));
+                still_offered.extend(offered.filter(|entry| by_node.contains(entry)));
             }
         }
 
@@ -37,7 +43,7 @@ impl<'a> Deletions<'a> {
         let is_deleted_here = |app: &&AppName| own_offer.is_some_and(|offer| offer.deleted.contains(app));
         let listed = last.listed.iter().map(|listed| &listed.app.name).filter(is_deleted_here).collect();
 
-        Self { by_node, listed }
+        Self { by_node, still_offered, listed }
     }
 
     /// Whether `node` has deleted `app`.
@@ -50,6 +56,11 @@ impl<'a> Deletions<'a> {
         let app = &route.pool.app;
         let is_deleted_on_all_nodes = !route.nodes.is_empty() && route.nodes.iter().all(|node| self.has(app, node));
         is_deleted_on_all_nodes || self.listed.contains(app)
+    }
+
+    /// Whether a node of `route` has deleted its application, but still offers it.
+    pub(super) fn is_in_progress(&self, route: &Route) -> bool {
+        route.nodes.iter().any(|node| self.still_offered.contains(&(&route.pool.app, node)))
     }
 
     /// Returns the nodes of `route` that have not deleted its application.

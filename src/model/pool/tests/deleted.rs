@@ -23,6 +23,27 @@ fn route_ends_when_its_deleted_application_stops_serving() {
 }
 
 #[test]
+fn deleted_route_stays_closed_while_a_broader_one_would_get_its_requests() {
+    let web = app("web", &["shop.example"], "/");
+    let admin = app("admin", &["shop.example"], "/admin");
+    let deleting = |apps: &[App]| Node { deleted: vec![admin.name.clone()], ..node(1, apps) };
+    let is_closed = |pools: &Pools| found(pools, "shop.example", "/admin").unwrap().is_in_maintenance();
+    let after = |last: &Pools, node: Node, minutes| {
+        next_at(last, &[node], &PoolInputs::default(), Instant::now() + Duration::from_mins(minutes))
+    };
+
+    let first = pools(&[node(1, &[web.clone(), admin.clone()])]);
+    let mut draining = deleting(&[web.clone(), admin.clone()]);
+    draining.apps[1].1 = AppState::Draining;
+    let long_deploy = after(&after(&first, draining.clone(), 0), draining, 10);
+    assert!(is_closed(&long_deploy));
+
+    let gone = after(&long_deploy, deleting(std::slice::from_ref(&web)), 10);
+    assert!(is_closed(&gone));
+    assert_eq!(served(&after(&gone, deleting(&[web]), 12), "shop.example", "/admin"), "web 1");
+}
+
+#[test]
 fn route_stays_unless_each_of_its_nodes_has_deleted_it() {
     let first = pools(&[node(1, &[shop()]), node(2, &[shop()])]);
     let deleted = |id| deleting_shop(node(id, &[]));
