@@ -1,6 +1,6 @@
 //! Reads the offers of a roster: which endpoints exist, and which routes their applications claim.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
@@ -12,7 +12,7 @@ use super::paths::{Addresses, Paths, Way};
 use super::primary::Candidate;
 use super::verdicts::{Verdict, Verdicts, unusable};
 use super::{Aliases, Allow, Endpoint, EndpointKey, ListedApp, ListedBackend, PoolInputs, Pools, Refused};
-use crate::app::{App, AppSettings, AppState, PATHS_MAX};
+use crate::app::{App, AppSettings, AppState, PATHS_MAX, Transport};
 use crate::backend::{Backend, BackendHealth, ConnectFailure, FULL_SHARE, HealthReason, Load};
 use crate::deploy::Takeover;
 use crate::member::{Member, MemberState, NodeId, Role, Roster};
@@ -406,7 +406,7 @@ impl OfferReader<'_> {
             return;
         }
 
-        for (host, path) in claimed_routes(app) {
+        for (host, path) in claimed_routes(app).into_iter().chain(inherited_routes(member, app)) {
             match self.check_host(offered, host.as_ref()) {
                 Ok(()) => join(self.claim(app, host, path)),
                 Err(refusal) => self.refuse(member, app, health.reason, refusal),
@@ -427,6 +427,33 @@ impl OfferReader<'_> {
             self.refused.push(refusal.of(member.id, &app.name));
         }
     }
+}
+
+/// Returns the routes of a replaced version of `app` that only a broader route of `app` covers, as after a deploy that
+/// changes a domain to a wildcard. The replaced version claims them while it drains, so they would have no backend.
+fn inherited_routes(member: &Member, app: &App) -> Vec<(Option<DomainPattern>, PathPrefix)> {
+    // Take only one version of each kind, so that an offer with many cannot multiply its routes.
+    let versions = || member.offer.iter().flat_map(|offer| &offer.apps).filter(|(other, _)| other.name == app.name);
+    let is_successor = versions().find(|(_, state)| !state.is_draining()).is_some_and(|(new, _)| new.port == app.port);
+    let Some((old, _)) = versions().find(|(_, state)| state.is_draining()) else { return Vec::new() };
+
+    let is_http = |app: &App| app.protocol.transport() == Transport::Http && !app.is_internal();
+    if !is_successor || !is_http(app) || !is_http(old) || old.listen != app.listen {
+        return Vec::new();
+    }
+
+    let covers_host = |host: &Option<DomainPattern>| {
+        app.domains.is_empty() || host.as_ref().is_some_and(|host| app.domains.iter().any(|own| own.covers(host)))
+    };
+    // `strip-path` removes the prefix of the route, so it works only at the application's own paths.
+    let covers_path = |path: &PathPrefix| {
+        app.paths.iter().any(|own| own == path || (!app.settings.strip_path && own.covers(path.as_str())))
+    };
+
+    let own: BTreeSet<_> = claimed_routes(app).into_iter().collect();
+    let mut routes = Vec::from_iter(claimed_routes(old));
+    routes.retain(|route| !own.contains(route) && covers_host(&route.0) && covers_path(&route.1));
+    routes
 }
 
 /// Pairs the old and the new program of each restart with `--watch`, so that a request which fails at one can be

@@ -589,3 +589,16 @@ fn remembered_route_takes_no_port_that_the_balancer_needs() {
     failover.settings.keeps_port_80 = true;
     assert!(after("80 tcp * / mail unlimited", &[], &failover).routes.is_empty());
 }
+
+#[test]
+fn new_version_with_a_broader_route_serves_the_route_of_the_draining_one() {
+    let old = app("shop", &["www.shop.example"], "/cart");
+    let new = App { port: port(9999), ..app("shop", &["*.shop.example"], "/") };
+    let mut deploying = node(1, &[old, new.clone()]);
+    deploying.apps[0].1 = AppState::Draining;
+
+    let during = pools(&[deploying]);
+    let backends = &found(&during, "www.shop.example", "/cart").unwrap().backends;
+    assert_eq!(Vec::from_iter(backends.iter().map(|backend| backend.address.port())), [9999]);
+    assert_eq!(next(&during, &[node(1, &[new])]).routes.len(), 1);
+}
