@@ -207,7 +207,7 @@ const HINTS: [(&str, &str); 4] = [
     ("Cannot open configuration file", "set lb.generate.check to the files that your HAProxy loads"),
     ("unable to load", "check the paths under lb.certificate and lb.backend-tls, and that scrimp may read them"),
     ("No Private Key found", "the key must be next to the certificate, see deploy/docs/haproxy.md"),
-    ("unknown keyword", "scrimp needs HAProxy 2.6 or later; for an older one, write a template of your own"),
+    ("unknown keyword", "correct that line. If it is in the generated file, scrimp needs HAProxy 2.6 or later"),
 ];
 
 /// Returns the suggested fix for an error in HAProxy's `output`, if one is known.
