@@ -33,16 +33,19 @@ pub(super) fn check_directory(directory: &Path) -> anyhow::Result<()> {
     // A path that does not exist is only checked up to its first missing part. A later `..` could lead anywhere.
     let goes_up = directory.components().any(|component| component == Component::ParentDir);
 
-    match changeable_part(directory, Untrusted::OthersInNewFiles) {
-        Ok(None) => check_content(directory),
-        Ok(Some(part)) => bail!(
-            "another user than root can change {0}, and so could become root during a deploy: move it away, or run \
-             `chown -h root: {0}` and `chmod go-w {0}`. If it has an ACL, also run `setfacl -b {0}`",
-            part.display()
-        ),
-        Err(error) if error.kind() == ErrorKind::NotFound && !goes_up => Ok(()),
-        Err(error) => Err(error).with_context(|| format!("cannot read {}", directory.display())),
-    }
+    let part = match changeable_part(directory, Untrusted::OthersInNewFiles) {
+        Ok(None) => find_writable(directory),
+        Err(error) if error.kind() == ErrorKind::NotFound && !goes_up => return Ok(()),
+        found => found,
+    };
+    let Some(part) = part.with_context(|| format!("cannot read {}", directory.display()))? else { return Ok(()) };
+
+    // Do not suggest `chown`. It would turn the files and links that the other user has planted into root's own.
+    bail!(
+        "another user than root can change {}, and so could become root during a deploy: move it away, and let the \
+         deploy create a new one. Do not just change its owner or permissions: that user may have planted a release there",
+        part.display()
+    )
 }
 
 /// Writes a release to the disk. Otherwise a power failure could leave the saved site without its code.
