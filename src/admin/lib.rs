@@ -153,6 +153,8 @@ pub struct Sources {
     pub generate_counters: Option<Arc<GenerateCounters>>,
     /// The channel for requests to reload the configuration. A full channel means that a reload is in progress.
     pub reload: mpsc::Sender<ReloadReply>,
+    /// Receives requests to read only the key file again, if this node is a backend.
+    pub key_reload: Option<mpsc::Sender<ReloadReply>>,
     /// Receives requests to drain the applications of this machine and to restart their program.
     pub backend: Option<mpsc::Sender<BackendRequest>>,
     /// Receives requests to run one step of a deploy.

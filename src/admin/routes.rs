@@ -413,9 +413,16 @@ pub(super) fn parameter<'q>(query: Option<&'q str>, name: &str) -> Option<&'q st
 }
 
 /// Reloads the configuration. The request body is read only to enforce its size limit.
-async fn reload(State(shared): Node, _: Bytes) -> Response {
+/// With the query `only=key`, a backend applies only its key file, for `scrimp join --renew`.
+async fn reload(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Response {
+    let requests = match (parameter(query.as_deref(), "only"), &shared.sources.key_reload) {
+        (None, _) => &shared.sources.reload,
+        (Some("key"), Some(requests)) => requests,
+        (Some(_), _) => return failure(StatusCode::BAD_REQUEST, "only must be key, and this node a backend"),
+    };
+
     let (reply, replied) = oneshot::channel();
-    match shared.sources.reload.try_send(reply) {
+    match requests.try_send(reply) {
         Ok(()) => {}
         Err(mpsc::error::TrySendError::Full(_)) => {
             return failure(StatusCode::SERVICE_UNAVAILABLE, "another reload is in progress; try again in a moment");

@@ -74,7 +74,8 @@ pub fn prepare(config: &Config) -> Result<Option<Arc<Launcher>>, CommandError> {
 pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read: ReadConfig) -> anyhow::Result<u8> {
     let executable = Executable::current();
     let (deploys, mut deploy_requests) = mpsc::channel(offering::REQUESTS_MAX);
-    let mut backend = Backend::start(config, launcher, read, deploys).await?;
+    let (key_reloads, mut key_requests) = mpsc::channel(offering::REQUESTS_MAX);
+    let mut backend = Backend::start(config, launcher, read, deploys, key_reloads).await?;
     ports::share(&backend.use_changes.get_and_update(), backend.programs.launcher());
 
     let (status, failure) = loop {
@@ -83,6 +84,10 @@ pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read: ReadConf
             event = backend.next_event() => event,
             Some(request) = deploy_requests.recv() => {
                 backend.deploy(request).await;
+                continue;
+            }
+            Some(reply) = key_requests.recv() => {
+                let _ = reply.send(backend.reload_key().await);
                 continue;
             }
         };
@@ -191,6 +196,7 @@ impl Backend {
         launcher: Option<Arc<Launcher>>,
         read_config: ReadConfig,
         deploys: mpsc::Sender<DeployRequest>,
+        key_reloads: mpsc::Sender<ReloadReply>,
     ) -> anyhow::Result<Self> {
         // 1. Join the cluster, and inherit what a previous scrimp process has left: its sockets, its running programs,
         //    and the launcher (their parent process).
@@ -233,6 +239,7 @@ impl Backend {
         let mut sources = node.sources(Role::Backend);
         sources.lists = Some(container_lists.clone());
         sources.deploys = Some(deploys);
+        sources.key_reload = Some(key_reloads);
 
         // 4. Start the programs. In an upgrade, take the running ones over from the old process instead, once the
         //    balancers have accepted this process.
@@ -378,6 +385,25 @@ impl Backend {
         self.offering.announce_deletions(&[], &new.apps).await;
         upgrade::FAILED.clear();
         Ok((done + &note, report))
+    }
+
+    /// Applies a renewed key, and leaves the edits of all other files for a reload. Returns the message for the user.
+    async fn reload_key(&mut self) -> Result<String, String> {
+        if self.deployment.is_some() {
+            return Err(deploy::IN_PROGRESS.to_owned());
+        }
+
+        let saved = (self.read_config)(Reread::All).map_err(|errors| errors.to_string())?;
+        let mut new = self.node.config.clone();
+        new.cluster.keys = saved.cluster.keys;
+        new.cluster.invited = saved.cluster.invited;
+
+        let message = self.apply(new).await.map_err(Refusal::into_reason)?;
+        info!("key read again: {message}");
+
+        let is_unedited = self.node.read_unedited(&self.read_config).is_some();
+        self.node.report_site_change(Role::Backend, || is_unedited);
+        Ok(if is_unedited { message } else { message + "; `scrimp reload` applies your edits of the configuration" })
     }
 
     /// Checks that `new` can be applied, and opens its new ports. Nothing else changes.

@@ -344,6 +344,7 @@ impl Node {
             reload: self.reload.clone(),
             backend: None,
             deploys: None,
+            key_reload: None,
             invitations: None,
             removals: None,
         }

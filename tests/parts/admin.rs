@@ -129,6 +129,7 @@ fn balancer() -> (Sources, Reports) {
     let (reload, reloads) = mpsc::channel(1);
     let sources = Sources {
         deploys: None,
+        key_reload: None,
         node: NodeInfo {
             name: "node-1".parse().unwrap(),
             role: Role::Balancer,

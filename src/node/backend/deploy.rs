@@ -42,7 +42,7 @@ use crate::reload::Refusal;
 /// finished restarting or stopping.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-const IN_PROGRESS: &str = "a deploy is in progress: try again when it has finished";
+pub(super) const IN_PROGRESS: &str = "a deploy is in progress: try again when it has finished";
 const STOPPING: &str = "the backend is shutting down";
 const INTERRUPTED: &str = "the command has exited";
 

@@ -345,6 +345,9 @@ fn reload_refuses_a_new_domain_until_the_pass_allows_it() {
     assert!(status.success() && text.contains("not for new.example"), "{text}");
 
     renew(&backend, &key, &invite(&lb, "--renew web --domain new.example"));
+    backend.wait_in_use();
+    assert!(!lb.json("/v1/apps").to_string().contains("\"new.example\""), "a renewal applies no pending edit");
+    succeed(&backend, "reload");
     wait_answer(&lb, listen, "new");
     wait_answer(&lb, listen, "shop");
     lb.expect("invite --renew stranger --domain new.example", 1, &["--only"]);
