@@ -57,14 +57,16 @@ pub(super) struct Deployment {
     limit: Duration,
     /// The smoke test, with the results of the old site. `None` until the step `DryRun`.
     smoke: Option<Arc<SmokeRun>>,
+    /// The applications that counted as deleted before the deploy.
+    deleted_before: Vec<AppName>,
 }
 
 impl Deployment {
-    fn open(name: &SiteName, limit: Duration) -> Result<Self, String> {
+    fn open(name: &SiteName, limit: Duration, deleted_before: Vec<AppName>) -> Result<Self, String> {
         let site = SiteFile::read(name, SiteFile::candidate_path(name))?;
         let file = scrimp_sys::paths::open(&site.path).map_err(|error| error.to_string())?;
 
-        let deployment = Self { site, file: Arc::new(file), limit, smoke: None };
+        let deployment = Self { site, file: Arc::new(file), limit, smoke: None, deleted_before };
         if deployment.is_abandoned() {
             return Err(INTERRUPTED.into());
         }
@@ -140,7 +142,7 @@ impl Backend {
     /// Validates the new site file of a deploy, and opens its new local ports for internal applications (`[[use]]`).
     /// Returns [`UNCHANGED`] if the machine already runs this configuration, and otherwise an empty string.
     async fn prepare(&mut self, name: &SiteName, limit: Duration) -> Result<String, String> {
-        let deployment = Deployment::open(name, limit)?;
+        let deployment = Deployment::open(name, limit, self.offering.deletions())?;
         self.deployment = Some(deployment.clone());
         self.wait_for_programs(name).await?;
 
@@ -287,7 +289,7 @@ impl Backend {
     /// Ends a deploy with `step`, which is `Finish` or `RollBack`. Returns one line for each program that it rolls
     /// back. A failure stays in the status until a reload or a deploy succeeds.
     async fn finish(&mut self, site: &SiteName, step: DeployStep, limit: Duration) -> Result<Vec<String>, String> {
-        let candidate = self.deployment.take().and_then(|deployment| self.read_site(&deployment.site).ok());
+        let deployment = self.deployment.take();
 
         if step == DeployStep::Finish {
             let saved = self.read(Reread::File { running: &self.node.config, site: Some(site) });
@@ -296,11 +298,14 @@ impl Backend {
         }
         let config = self.node.config.clone();
 
-        // A rollback deletes the applications that the candidate has added, and restores those that it has deleted.
+        // A rollback does not announce the applications that the candidate has added as deleted, unless they were so
+        // before. The deploy may have been the repair of an outage, which then continues.
         let apps_before = self.offering.apps();
-        let mut offered = apps_before.clone();
-        offered.extend(candidate.into_iter().flat_map(|candidate| candidate.apps));
-        self.offering.announce_deletions(&offered, &config.apps).await;
+        if step == DeployStep::Finish {
+            self.offering.announce_deletions(&apps_before, &config.apps).await;
+        } else if let Some(deployment) = deployment {
+            self.offering.restore_deletions(deployment.deleted_before).await;
+        }
         self.wait_for_programs(site).await?;
 
         // Restart the running programs of the site that differ from `config`. `apply` starts the missing ones below.

@@ -39,6 +39,18 @@ impl Offering {
         }
     }
 
+    /// Returns the applications that count as deleted, for [`Self::restore_deletions`].
+    pub fn deletions(&self) -> Vec<AppName> {
+        self.apps.get().deleted
+    }
+
+    /// Returns to an earlier list of deleted applications, when a deploy is rolled back.
+    pub async fn restore_deletions(&self, deleted: Vec<AppName>) {
+        if self.set_deleted(deleted) {
+            self.publish().await;
+        }
+    }
+
     /// Waits until this node's own roster has the applications and deletions of its newest offer, for at most 2 s. A
     /// balancer computes its pools from that roster.
     pub async fn wait_until_in_roster(&self) {
@@ -58,8 +70,7 @@ impl Offering {
     /// Adds the applications in `old` to the list of deleted ones, and then removes those in `new`. Returns whether the
     /// list has changed.
     pub(super) fn update_deleted(&self, old: &[AppConfig], new: &[AppConfig]) -> bool {
-        let before = self.apps.get().deleted;
-        let mut deleted = before.clone();
+        let mut deleted = self.deletions();
         for AppConfig { app, .. } in old {
             if !deleted.contains(&app.name) {
                 deleted.push(app.name.clone());
@@ -69,7 +80,12 @@ impl Offering {
 
         // Forget the oldest deletions first, which the balancers have most likely seen.
         deleted.drain(..deleted.len().saturating_sub(DELETED_MAX));
-        if deleted == before {
+        self.set_deleted(deleted)
+    }
+
+    /// Replaces and saves the list of deleted applications. Returns whether it has changed.
+    fn set_deleted(&self, deleted: Vec<AppName>) -> bool {
+        if deleted == self.deletions() {
             return false;
         }
 
