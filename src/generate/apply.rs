@@ -285,6 +285,11 @@ impl Apply {
         Ok(Outcome::Applied)
     }
 
+    /// Whether nginx or HAProxy has stopped since scrimp last saw its workers.
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.workers.is_some() && self.current_workers().is_none()
+    }
+
     /// Checks that the program still runs. Also checks the configuration in use if it is unchecked or has warnings, or
     /// if someone else has reloaded the program.
     async fn check_again(&mut self) -> Result<(), Error> {

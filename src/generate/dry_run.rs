@@ -117,7 +117,8 @@ impl Run {
 
         // A mistake in another file of nginx or HAProxy would keep it from loading any new file. Skip that check while
         // the generated file is from an earlier scrimp process, because it may refer to certificates that are gone.
-        let needs_check = !routes.is_empty() && self.has_written && !report.is_down;
+        let needs_check =
+            !routes.is_empty() && self.has_written && !report.is_down && !self.generator.apply.has_stopped();
         if needs_check && let Err(error) = self.generator.apply.check_current_file().await {
             return cannot_load(&error.failure());
         }

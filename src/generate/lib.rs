@@ -874,7 +874,10 @@ impl Run {
         let mut next = GenerateReport { ok: outcome.is_ok(), error: None, warnings, ..GenerateReport::clone(&last) };
         next.revision = revision;
         next.unserved = Arc::new(unserved);
-        next.is_down = matches!(outcome, Err(Error::NotRunning(_)));
+
+        // A mistake in another file fails the check before a reload could show that the program has stopped.
+        next.is_down =
+            matches!(outcome, Err(Error::NotRunning(_))) || (outcome.is_err() && self.generator.apply.has_stopped());
         next.lacks_https = self.rejected.ports().contains(&HTTPS_PORT);
 
         match outcome {

@@ -944,7 +944,7 @@ pub struct GenerateReport {
     pub last_ok: Option<Time>,
     /// Why the newest configuration is not in use, if so. The last good file stays in place.
     pub error: Option<Failure>,
-    /// Whether the error is that nginx or HAProxy is not running.
+    /// Whether there is an error, and nginx or HAProxy is not running.
     #[serde(skip)]
     pub is_down: bool,
     /// Whether the generated nginx or HAProxy configuration leaves out port 443, because another program listens there.
