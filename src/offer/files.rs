@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use scrimp_config::{AppConfig, FilesConfig};
 use scrimp_files::{Server, Site};
-use scrimp_model::app::App;
+use scrimp_model::app::{App, Rule};
 use scrimp_model::name::{PathPrefix, Port};
 use scrimp_sys::inherited::PassedSocket;
 
@@ -45,14 +45,15 @@ impl FileServers {
     }
 
     /// Prepares for a deploy: until [`Self::replace`], the file servers of the `running` applications fall back to the
-    /// directories in `next` for files that they lack. Skips an application whose settings change, because only the new
-    /// settings may restrict access to the new files.
+    /// directories in `next` for files that they lack. Skips an application whose settings change and restrict access,
+    /// because only the new settings may protect the new files.
     pub fn announce(&self, running: &[AppConfig], next: &[AppConfig]) {
         for old in running {
             let Some((server, current)) = address(old).and_then(|address| self.servers.get(&address)) else { continue };
 
-            let unchanged = next.iter().find(|new| App { port: old.app.port, ..new.app.clone() } == old.app);
-            let next = unchanged.and_then(|new| Some(Arc::new(site(&new.app, new.files.as_ref()?))));
+            let is_unchanged = |new: &AppConfig| App { port: old.app.port, ..new.app.clone() } == old.app;
+            let is_safe = |new: &&AppConfig| is_unchanged(new) || (new.app.name == old.app.name && is_public(&new.app));
+            let next = next.iter().find(is_safe).and_then(|new| Some(Arc::new(site(&new.app, new.files.as_ref()?))));
             server.set_site(Arc::new(Site { next, ..Site::clone(current) }));
         }
     }
@@ -147,6 +148,12 @@ pub(crate) fn start_trial_server(config: &AppConfig) -> std::io::Result<Option<(
 
     let app = App { port, ..config.app.clone() };
     Ok(Some((server, AppConfig { app, address: None, ..config.clone() })))
+}
+
+/// Whether any client may get each file of the application.
+fn is_public(app: &App) -> bool {
+    let hides = |rule: &Rule| rule.protects() || rule.respond.is_some() || rule.redirect.is_some();
+    !app.is_internal() && !app.settings.all_rules().any(hides)
 }
 
 fn site(app: &App, files: &FilesConfig) -> Site {
