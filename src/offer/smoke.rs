@@ -221,12 +221,12 @@ impl SmokeRun {
             }
         };
 
-        // The old version may have failed by chance before the deploy, so ask it again if it still runs.
-        let mut reference = page.before.clone();
-        let old_runs = replacement != Replacement::InPlace;
-        if old_runs && !matches!(reference, PageResult::Status(..400, _)) {
-            reference = better_result(reference, self.request_old(&page.comparison).await);
-        }
+        // The old version may have failed by chance before the deploy, or a migration may have broken it since. So
+        // ask it again if it still runs.
+        let old_now =
+            if replacement == Replacement::InPlace { None } else { Some(self.request_old(&page.comparison).await) };
+        let old_serves = matches!(old_now, Some(PageResult::Status(..500, _)));
+        let reference = old_now.into_iter().fold(page.before.clone(), better_result);
 
         let noun = page.noun();
         let description = page.describe(&failure, &address);
@@ -235,10 +235,10 @@ impl SmokeRun {
             if is_starting && page.is_of_program { format!("{SLOW_START_HINT}. {HINT}") } else { HINT.to_owned() };
         let has_reference = !matches!(reference, PageResult::NotSent(_));
         match trial.record_result(reference, Instant::now()) {
-            SmokeStep::Refused(_) if old_runs => {
+            SmokeStep::Refused(_) if old_serves => {
                 Err(format!("{description}. The old {noun} passes, and keeps serving. {hint}"))
             }
-            SmokeStep::Refused(_) => Err(format!("{description}. The old {noun} has passed. {hint}")),
+            SmokeStep::Refused(_) => Err(format!("{description}. The old {noun} has passed before the deploy. {hint}")),
             SmokeStep::NoWorse(_) if has_reference => {
                 Ok(Finding::Remark(format!("{description}, but the old {noun} fails too")))
             }

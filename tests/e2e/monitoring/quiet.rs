@@ -22,7 +22,7 @@ fn refuse_broken_releases(site: &Site, framework: Framework, keys: &str, timeout
     let [machine] = shop(site, [framework], keys);
     machine.install("r2", "500");
     machine.node.expect("restart", 1, &["nothing has changed", "smoke test of web: GET / returns 500", "new program"]);
-    let asked = ["r1", "r2", "r2"].map(|release| format!("{release} GET / {HOST} {SMOKE_TEST}"));
+    let asked = ["r1", "r2", "r2", "r1"].map(|release| format!("{release} GET / {HOST} {SMOKE_TEST}"));
     assert_eq!(machine.requests(), asked);
     machine.install("r3", "hang");
     machine.node.expect("restart", 1, &[&format!("GET / gets no response within {timeout}")]);
@@ -199,9 +199,12 @@ fn fixed_port_is_tested_after_its_restart_also_in_maintenance() {
     site.install(&format!("exec python3 -c \"{server}\""));
     site.backend.expect("restart", 1, &["GET / returns 500", "The new program serves"]);
     site.backend.expect("drain", 0, &[]);
-    site.backend.expect("restart", 1, &["GET / returns 500"]);
     site.install("");
     site.backend.expect("restart", 0, &["drained until `scrimp undrain`"]);
+
+    site.install(&format!("exec python3 -c \"{server}\""));
+    site.backend.expect("restart", 1, &["GET / returns 500"]);
+    site.backend.expect("restart", 0, &["GET / returns 500, but the old program fails too"]);
 }
 
 #[test]
