@@ -189,7 +189,7 @@ impl Apps {
     /// Prepares for moving the traffic to the applications in `to`. They belong either to a new program or, in a
     /// rollback, to an old one, in which case they stop draining.
     fn prepare_switch(&mut self, to: &[AppConfig]) {
-        self.next.clear();
+        self.next.retain(|next| !contains_app(to, &next.app));
         self.old.retain(|old| !contains_app(to, &old.app));
     }
 
@@ -380,33 +380,49 @@ impl Offering {
         Apps { running: apps.to_vec(), ..self.apps.get() }.check_size()
     }
 
-    /// Starts health checks for the applications of a new program, without offering them. `apps` replaces the
-    /// applications of an earlier call.
+    /// Starts health checks for the applications of a new program, without offering them.
     ///
     /// # Errors
     /// If an offer with both the old and the new program would be too large for the balancers.
     pub fn start_checking_next(&self, apps: Vec<AppConfig>) -> Result<(), String> {
-        Apps { next: apps.clone(), ..self.apps.get() }.check_size()?;
-        self.change_apps(|own| own.next = apps);
+        let mut next = self.next_apps();
+        next.extend(apps);
+
+        Apps { next: next.clone(), ..self.apps.get() }.check_size()?;
+        self.change_apps(|own| own.next = next);
         Ok(())
     }
 
-    /// Waits until all applications of the new program pass their health checks.
+    /// Returns the applications of the new programs that are checked, but not offered yet.
+    pub fn next_apps(&self) -> Vec<AppConfig> {
+        self.apps.get().next
+    }
+
+    /// Stops the health checks of all new programs, because they will not take over.
+    pub fn stop_checking_next(&self) {
+        self.change_apps(|own| own.next.clear());
+    }
+
+    /// Returns whether the offer still has applications of a replaced program.
+    pub fn has_replaced_apps(&self) -> bool {
+        !self.apps.get().old.is_empty()
+    }
+
+    /// Waits until `next`, the applications of a new program, pass their health checks.
     ///
     /// # Errors
     /// If that takes longer than `limit`. The message reports one application that is not ready, and the reason.
-    pub async fn wait_for_next(&self, limit: Duration) -> Result<(), String> {
-        let next = self.apps.get().next;
+    pub async fn wait_for_next(&self, next: &[AppConfig], limit: Duration) -> Result<(), String> {
         let mut reports = self.health.reports.clone();
 
-        let is_ready = |report: &LocalAppReport| report.state == AppState::Ready && contains_app(&next, &report.app);
+        let is_ready = |report: &LocalAppReport| report.state == AppState::Ready && contains_app(next, &report.app);
         let all_ready = |reports: &Arc<Vec<_>>| reports.iter().filter(|report| is_ready(report)).count() == next.len();
         if matches!(timeout(limit, reports.wait_for(all_ready)).await, Ok(Ok(_))) {
             return Ok(());
         }
 
         let reports = reports.get();
-        let unready = reports.iter().find(|report| contains_app(&next, &report.app) && !is_ready(report));
+        let unready = reports.iter().find(|report| contains_app(next, &report.app) && !is_ready(report));
         let name = unready.map_or_else(String::new, |report| report.app.name.to_string());
         let reason = unready.and_then(|report| report.reason.clone());
         let reason = reason.unwrap_or_else(|| "its health check has not finished".into());

@@ -3,6 +3,7 @@
 //!
 //! A program without applications is a worker. Two copies of a worker or of a database never run at the same time.
 
+pub mod cohort;
 mod gap;
 mod restart;
 
@@ -124,6 +125,8 @@ pub(crate) struct RestartRequest {
     /// The value of `--watch`: the length of the trial period in which a failure of the new program causes a rollback.
     /// If set, balancers also compare the new program's responses with the old one's, which can cause a rollback too.
     pub(crate) watch: Option<Duration>,
+    /// The restart's place among those that take over together.
+    pub(crate) member: cohort::Member,
     pub(crate) reply: BackendReply,
 }
 

@@ -24,6 +24,7 @@ use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 
 use crate::process::{CommandError, Launcher, kill_orphans};
+use crate::program::cohort::Member;
 use crate::program::{ProgramSupervisor, RestartRequest, Shared, StopReason, Target};
 
 /// Maximum number of queued restart requests for one program.
@@ -448,6 +449,7 @@ impl Programs {
     pub fn deploy(
         &mut self,
         target: Target,
+        member: Member,
         limit: Duration,
         watch: Option<Duration>,
     ) -> Result<oneshot::Receiver<Result<String, BackendError>>, String> {
@@ -463,7 +465,7 @@ impl Programs {
         }
 
         let (reply, result) = oneshot::channel();
-        let request = RestartRequest { target: Some(target), deadline: limit, watch, reply };
+        let request = RestartRequest { target: Some(target), deadline: limit, watch, member, reply };
         if let Some(handle) = self.handles.iter().find(|handle| handle.name() == name)
             && handle.requests.try_send(request).is_ok()
         {
@@ -527,7 +529,7 @@ impl Programs {
             return;
         };
 
-        let request = RestartRequest { target: None, deadline: limit, watch, reply };
+        let request = RestartRequest { target: None, deadline: limit, watch, member: Member::alone(), reply };
         if let Err(full) = handle.requests.try_send(request) {
             let text = "nothing has changed: too many restarts of this program are waiting";
             let _ = full.into_inner().reply.send(Err(BackendError::Failed(text.to_owned())));
@@ -605,7 +607,9 @@ impl Programs {
     /// Returns why an upgrade cannot hand over the programs now, or `None` if it can.
     #[must_use]
     pub fn obstacle_to_upgrade(&self) -> Option<String> {
-        self.handles.iter().find_map(Handle::obstacle)
+        let kept = "a replaced program still runs, because a balancer has not loaded its successor";
+        let obstacle = self.handles.iter().find_map(Handle::obstacle);
+        obstacle.or_else(|| self.shared.offering.has_replaced_apps().then(|| kept.to_owned()))
     }
 
     /// Leaves the programs running for the new scrimp process after an upgrade, instead of killing them.

@@ -42,6 +42,7 @@ mod deploy {
     mod one_process;
     mod own_site;
     mod program;
+    mod rollout;
     mod several;
     mod upgrade;
     mod versions;

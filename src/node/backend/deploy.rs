@@ -13,6 +13,7 @@
 //! No step reads the file of another site, or the main file: see [`Reread`].
 
 mod files;
+mod programs;
 mod proof;
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use programs::targets;
 use proof::of_site;
 use scrimp_config::{AppConfig, Config, ProgramConfig, Reread, SiteFile, check_deploy};
 use scrimp_model::app::AppState;
@@ -203,16 +205,18 @@ impl Backend {
         self.file_servers.announce(&old_apps, &new.apps);
         offering.note_users(&[self.programs.configs(), new.programs.clone()].concat());
 
-        // Restart the programs one by one. Then test the pages that lead to a program that needed no restart.
-        let mut restarts = Vec::new();
-        for target in targets(&site.name, &new, false) {
-            let target = Target { smoke: Some(Arc::clone(smoke)), ..target };
-            restarts.extend(self.restart(target, *limit, watch).await?);
+        // Restart the programs. Then test the pages that lead to a program that needed no restart.
+        let with_smoke_test = |target| Target { smoke: Some(Arc::clone(smoke)), ..target };
+        let targets = targets(&site.name, &new, false).into_iter().map(with_smoke_test).collect();
+        self.wait_for_programs(&site.name).await?;
+        let cohorts = self.cohorts(targets, watch)?;
+        let has_several_steps = cohorts.len() > 1;
+        for cohort in cohorts {
+            lines.extend(self.restart(cohort, *limit, watch).await?);
         }
-        if restarts.len() > 1 {
+        if has_several_steps {
             self.supervise(smoke.repeat(*limit)).await??;
         }
-        lines.extend(restarts);
         lines.extend(self.test_pages(smoke, &self.apps_of_programs(&site.name, &new), *limit).await?);
 
         self.replace_files(&site.name, &new, *limit).await?;
@@ -315,9 +319,9 @@ impl Backend {
             .partition(|target| running.iter().any(|old| old.name == target.config.name));
         let mut failures = Vec::new();
         let mut lines = Vec::new();
-        for target in present {
-            match self.restart(target, limit, None).await {
-                Ok(line) => lines.extend(line.map(|line| format!("rollback of {line}"))),
+        for cohort in self.cohorts(present, None)? {
+            match self.restart(cohort, limit, None).await {
+                Ok(done) => lines.extend(done.iter().map(|line| format!("rollback of {line}"))),
                 Err(failure) => failures.push(failure),
             }
         }
@@ -352,28 +356,6 @@ impl Backend {
             lines.extend(self.confirm_rollback(site, limit).await?);
         }
         Ok(lines)
-    }
-
-    /// Starts or replaces a program, and returns a line about the result. Returns `None` if it already runs with these
-    /// settings.
-    async fn restart(
-        &mut self,
-        target: Target,
-        limit: Duration,
-        watch: Option<Duration>,
-    ) -> Result<Option<String>, String> {
-        let name = target.config.name.clone();
-        while self.programs.is_busy(|program| program.name == name) {
-            self.supervise(sleep(POLL_INTERVAL)).await?;
-        }
-        if self.programs.is_up_to_date(&target)? {
-            return Ok(None);
-        }
-
-        let pending = self.programs.deploy(target, limit, watch)?;
-        let outcome = self.supervise(pending).await?.map_err(|_| STOPPING)?;
-        let message = outcome.map_err(|error| format!("program {name}: {error}"))?;
-        Ok(Some(format!("program {name}: {message}")))
     }
 
     /// Waits until no program of the site restarts or stops.
@@ -452,26 +434,4 @@ pub(super) fn refusals(report: &JoinReport) -> BTreeMap<AppName, String> {
         _ => None,
     });
     refusals.collect()
-}
-
-/// Returns the programs of a site in the order in which to restart them. Workers (programs without an application) come
-/// last: a worker's old process stops before its new one starts, so that should only happen once the other programs
-/// have succeeded.
-fn targets(site: &SiteName, config: &Config, is_rollback: bool) -> Vec<Target> {
-    let target = |program: &ProgramConfig| Target {
-        config: program.clone(),
-        apps: config.apps.iter().filter(|app| app.program.as_ref() == Some(&program.name)).cloned().collect(),
-        is_rollback,
-        smoke: None,
-    };
-
-    let mut targets: Vec<Target> =
-        config.programs.iter().filter(|program| program.site.as_ref() == Some(site)).map(target).collect();
-
-    // Roll back in reverse order. The program that has failed then comes first, which matters if it is down.
-    if is_rollback {
-        targets.reverse();
-    }
-    targets.sort_by_key(|target| target.apps.is_empty());
-    targets
 }

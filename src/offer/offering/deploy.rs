@@ -18,23 +18,32 @@ use super::{Offering, PROBE_TIMEOUT, Run, contains_app, target};
 
 impl Offering {
     /// Asks the balancers to compare the old and the new program of each application in `watched`, so that a bad deploy
-    /// can be rolled back. An empty list stops the comparison, and so does [`Offering::end_deploy`].
+    /// can be rolled back. They do so until [`Offering::end_watch`] or [`Offering::end_deploy`].
     pub async fn watch_traffic(&self, watched: Vec<Takeover>) {
-        self.change_deploys(|deploys| deploys.watched = watched).await;
+        self.change_deploys(|deploys| deploys.watched.extend(watched)).await;
     }
 
-    /// Tells the balancers whether to send GETs to the old program of the watched deploy: see
+    /// Stops the comparison of all old and new programs.
+    pub async fn end_watch(&self) {
+        self.change_deploys(|deploys| deploys.watched.clear()).await;
+    }
+
+    /// Tells the balancers whether to send the GETs for the new `apps` to their old program: see
     /// [`Takeover::diverts_gets`].
-    pub async fn divert_gets(&self, diverts: bool) {
-        let mut watched = self.deploys.get().watched;
-        if watched.iter().all(|takeover| takeover.diverts_gets == diverts) {
+    pub async fn divert_gets(&self, apps: &[AppConfig], diverts: bool) {
+        let must_change = |takeover: &Takeover| {
+            takeover.diverts_gets != diverts && apps.iter().any(|app| app.app.port == takeover.new)
+        };
+        if !self.deploys.get().watched.iter().any(must_change) {
             return;
         }
 
-        for takeover in &mut watched {
-            takeover.diverts_gets = diverts;
-        }
-        self.watch_traffic(watched).await;
+        self.change_deploys(|deploys| {
+            for takeover in deploys.watched.iter_mut().filter(|takeover| must_change(takeover)) {
+                takeover.diverts_gets = diverts;
+            }
+        })
+        .await;
     }
 
     /// Returns the latest results of the health checks, including those of applications that are not offered yet.

@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::info;
 
 use super::{Offering, Overrides, PROBE_TIMEOUT, target};
+use crate::DRAIN_TIMEOUT;
 
 /// Poll interval for the feedback of the balancers, and for probes of an application.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -315,6 +316,31 @@ impl Offering {
         self.change_apps(|own| own.closing.extend_from_slice(apps));
         self.publish().await;
         self.wait_until_unused(&names, schedule.deadline).await
+    }
+
+    /// Returns whether the program of `apps`, which has not drained in time, must keep running. It must while a balancer
+    /// has not confirmed the drain at all. Only one version of an application is kept, so that restarts cannot fill the
+    /// memory.
+    pub fn is_still_needed(&self, apps: &[AppConfig]) -> bool {
+        let is_other_version =
+            |old: &AppConfig| apps.iter().any(|app| app.app.name == old.app.name && app.app.port != old.app.port);
+        self.has_unconfirmed_drain() && !self.apps.get().old.iter().any(is_other_version)
+    }
+
+    /// Waits until all running balancers have confirmed the drain of `apps`, however long that takes, and have had time
+    /// to finish their requests.
+    pub async fn wait_until_unneeded(&self, apps: &[AppConfig]) {
+        let names: Vec<AppName> = apps.iter().map(|app| app.app.name.clone()).collect();
+        loop {
+            let was_unconfirmed = self.has_unconfirmed_drain();
+            if self.wait_until_unused(&names, Instant::now() + DRAIN_TIMEOUT).await.is_ok() || !was_unconfirmed {
+                return;
+            }
+        }
+    }
+
+    fn has_unconfirmed_drain(&self) -> bool {
+        self.gossip.join.get().feedback.values().any(|feedback| feedback.open.is_none())
     }
 
     /// Waits until no balancer has anything open at the draining applications in `names`, or at all of them if it is

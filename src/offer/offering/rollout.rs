@@ -19,7 +19,7 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
-use super::{Apps, Offering};
+use super::{Apps, Offering, contains_app};
 use crate::DRAIN_TIMEOUT;
 
 /// Timeout of the queries before a switch. A balancer that does not reply to them is judged after the switch.
@@ -137,11 +137,20 @@ impl Offering {
         }
     }
 
-    /// Keeps `apps` in reserve once a new program has replaced them, until this is called with other applications. A
+    /// Keeps `apps` in reserve once a new program has replaced them, until [`Self::end_reserve`]. A
     /// balancer then still uses them for the routes at which it has no other working backend. So no request fails if
     /// it refuses the new program, or cannot connect to it.
     pub async fn keep_in_reserve(&self, apps: &[AppConfig]) {
-        self.apps.send_modify(|own| own.reserve = apps.to_vec());
+        self.apps.send_modify(|own| own.reserve.extend_from_slice(apps));
+        self.publish().await;
+    }
+
+    /// Lets the replaced applications in `apps` drain. Also forgets the reserve of applications that are not replaced.
+    pub async fn end_reserve(&self, apps: &[AppConfig]) {
+        self.apps.send_modify(|own| {
+            let stays = |app: &AppConfig| contains_app(&own.old, &app.app) && !contains_app(apps, &app.app);
+            own.reserve.retain(stays);
+        });
         self.publish().await;
     }
 

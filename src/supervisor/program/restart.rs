@@ -28,10 +28,11 @@ use scrimp_offer::smoke::{Replacement, SmokeRun};
 use scrimp_report::requests::{BackendError, BackendReply};
 use scrimp_report::{LocalAppReport, ProgramReport};
 use scrimp_sys::watch::Watched as _;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{OwnedMutexGuard, TryLockError, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
+use super::cohort::{Member, Milestone};
 use super::gap::{Cause, Gap};
 use super::{ProgramSupervisor, RestartRequest, Target, choose_ports, describe_status, exit_status, port_variables};
 use crate::process::{self, CommandError, Program};
@@ -74,6 +75,8 @@ struct Restart {
     /// With `--watch`, how long the new program is monitored after it takes over. Bad responses in that time cause a
     /// rollback.
     watch: Option<Duration>,
+    /// The place of this restart among those that take over together.
+    member: Member,
     reply: BackendReply,
     /// The settings of the new program.
     config: ProgramConfig,
@@ -209,7 +212,7 @@ impl ProgramSupervisor {
     /// Further `requests` normally wait in their queue. While `--watch` monitors the new program, they are rejected:
     /// after a rollback, they would deploy the same broken files again.
     pub(super) async fn restart(&mut self, request: RestartRequest, requests: &mut mpsc::Receiver<RestartRequest>) {
-        let RestartRequest { target, deadline, watch, reply } = request;
+        let RestartRequest { target, deadline, watch, member, reply } = request;
         let is_deploy = target.is_some();
         let new_apps = target.as_ref().map_or_else(|| self.apps(), |target| target.apps.clone());
         let strategy = self.choose_strategy(&new_apps);
@@ -232,18 +235,8 @@ impl ProgramSupervisor {
         // Holding this receiver marks the supervisor as busy, so that deploys and upgrades wait for the restart.
         let _busy = self.busy.subscribe();
 
-        // Only one program restarts at a time. A deploy waits for its turn, while `scrimp restart` fails at once.
-        let lock = Arc::clone(&self.shared.restart_lock);
-        let guard = if is_deploy { Ok(lock.lock_owned().await) } else { lock.try_lock_owned() };
-        let Ok(guard) = guard else { return reject(reply, OTHER_IN_PROGRESS) };
-
-        // The lock limits the memory that overlapping old and new processes need. A worker (a program without
-        // applications) never overlaps and may take long to exit, so its restart releases the lock at once.
-        let _turn = if strategy == Strategy::Worker {
-            drop(guard);
-            None
-        } else {
-            Some(guard)
+        let Ok(_turn) = self.take_turn(strategy, is_deploy, &member).await else {
+            return reject(reply, OTHER_IN_PROGRESS);
         };
 
         let config = match self.read_again(target.as_ref()) {
@@ -254,6 +247,7 @@ impl ProgramSupervisor {
             strategy,
             deadline,
             watch,
+            member,
             reply,
             config,
             smoke: target.as_ref().and_then(|target| target.smoke.clone()),
@@ -277,6 +271,27 @@ impl ProgramSupervisor {
         self.report_gap(&restart, &mut result);
         self.record_result(&restart, &result, replaced, old_pid).await;
         self.reply(restart, result).await;
+    }
+
+    /// Takes the lock that lets only one program restart at a time. A deploy waits for it, while `scrimp restart` fails
+    /// at once. Returns `None` if this restart need not hold the lock.
+    async fn take_turn(
+        &self,
+        strategy: Strategy,
+        is_deploy: bool,
+        member: &Member,
+    ) -> Result<Option<OwnedMutexGuard<()>>, TryLockError> {
+        // The deploy holds the lock for a whole cohort.
+        if !member.is_alone() {
+            return Ok(None);
+        }
+
+        let lock = Arc::clone(&self.shared.restart_lock);
+        let guard = if is_deploy { lock.lock_owned().await } else { lock.try_lock_owned()? };
+
+        // The lock limits the memory that overlapping old and new processes need. A worker (a program without
+        // applications) never overlaps and may take long to exit, so its restart releases the lock at once.
+        Ok((strategy != Strategy::Worker).then_some(guard))
     }
 
     fn choose_strategy(&self, new_apps: &[AppConfig]) -> Strategy {
@@ -486,7 +501,8 @@ impl ProgramSupervisor {
         let (new, new_apps) = match started {
             Ok(started) => started,
             Err(reason) => {
-                let _ = self.shared.offering.start_checking_next(Vec::new());
+                restart.member.fail();
+                self.shared.offering.stop_checking_next();
                 return RestartResult::failed(early_failure(restart.target.as_ref(), &reason));
             }
         };
@@ -506,7 +522,10 @@ impl ProgramSupervisor {
             info!("restart: process {new_pid} takes over from process {old_pid}");
         }
 
-        let verdict = self.run_trial(restart, &new_apps).await;
+        let verdict = self.run_trial(restart, &old_apps, &new_apps).await;
+        if verdict.is_err() {
+            restart.member.fail();
+        }
 
         let has_lost_old = self.previous.take_if(Program::has_ended).is_some();
         let mut result = match (verdict, self.obstacle_to_rollback(&old_apps)) {
@@ -524,8 +543,8 @@ impl ProgramSupervisor {
 
         // There was no rollback, so the new program stays even if it has failed. Stop comparing the responses, and
         // drain and stop the old program.
-        self.shared.offering.keep_in_reserve(&[]).await;
-        self.shared.offering.watch_traffic(Vec::new()).await;
+        self.shared.offering.end_reserve(&old_apps).await;
+        self.shared.offering.end_watch().await;
         match self.previous.take() {
             Some(old) => result.retired = Some(self.retire(old, old_apps, restart.deadline)),
             None => self.shared.offering.remove_old(&old_apps).await,
@@ -551,6 +570,9 @@ impl ProgramSupervisor {
             apps.retain(|app| app.program != name);
             apps.extend_from_slice(&target.apps);
         }
+
+        // Include the new programs of the same cohort, which may not listen at their ports yet.
+        apps.extend(self.shared.offering.next_apps().into_iter().filter(|app| app.program != name));
 
         let reusable = if restart.strategy == Strategy::Overlap { Vec::new() } else { self.apps() };
         let keep = |app: &AppConfig| {
@@ -579,7 +601,7 @@ impl ProgramSupervisor {
     /// Switches the traffic back to the old program, and stops the new one once it has finished its requests.
     async fn roll_back(&mut self, old_apps: &[AppConfig], restart: &Restart, reason: &str) -> RestartResult {
         let new_apps = self.switch(old_apps, restart).await;
-        self.shared.offering.keep_in_reserve(&[]).await;
+        self.shared.offering.end_reserve(old_apps).await;
 
         let old_pid = self.previous.as_ref().and_then(Program::id).unwrap_or_default();
         if let Some(old) = self.previous.take()
@@ -594,12 +616,13 @@ impl ProgramSupervisor {
         RestartResult::new(DeployOutcome::RolledBack, format!("process {old_pid} serves again: {reason}"))
     }
 
-    /// Monitors the new program, which serves `new_apps`, until the balancers have confirmed it and its trial period is
+    /// Monitors the new program, whose `new_apps` replace `old_apps`, until the balancers have confirmed it and its trial period is
     /// over. Returns the request statistics with `--watch`, and otherwise `None`. An error says why the program has
     /// failed.
     async fn run_trial(
         &mut self,
         restart: &mut Restart,
+        old_apps: &[AppConfig],
         new_apps: &[AppConfig],
     ) -> Result<Option<WatchResult>, String> {
         // A trial period is useless without a rollback. `scrimp restart` can only roll back to an old process that
@@ -614,11 +637,12 @@ impl ProgramSupervisor {
         }
 
         let offering = &self.shared.offering;
+        let member = &restart.member;
         let confirmed = async {
             let names: Vec<AppName> = new_apps.iter().map(|app| app.app.name.clone()).collect();
             offering.confirm(&names, restart.deadline).await?;
-            offering.keep_in_reserve(&[]).await;
-            Ok(())
+            offering.end_reserve(old_apps).await;
+            Ok::<_, String>(())
         };
         let observed = async {
             if restart.watch.is_none() {
@@ -627,12 +651,17 @@ impl ProgramSupervisor {
             }
             watch_responses(offering, &self.report, new_apps, length, restart.deadline).await.map(Some)
         };
-        let passed = async { tokio::try_join!(confirmed, observed).map(|((), watched)| watched) };
+        let passed = async {
+            let ((), watched) = tokio::try_join!(confirmed, observed)?;
+            member.reach(Milestone::Confirmed).await;
+            Ok(watched)
+        };
 
         tokio::select! {
             biased;
             status = exit_status(&mut self.program) => Err(restart.exit_text(status)),
             failure = self.shared.offering.wait_for_health_failure(new_apps) => Err(format!("in the new program, {failure}")),
+            failure = member.failure() => Err(failure),
             verdict = passed => verdict,
             () = restart.reply.closed(), if is_deploy => Err("the deploy was interrupted".to_owned()),
         }
@@ -655,20 +684,37 @@ impl ProgramSupervisor {
 
         self.retiring.spawn(async move {
             let pid = program.id().unwrap_or_default();
-            let mut suffix = String::new();
-            if let Some(Err(balancers)) = stop_now.run_until_cancelled(offering.drain_old(&apps, limit)).await {
-                let note = format!("process {pid} was stopped after {limit:?}, although {balancers}");
-                warn!("restart: {note}");
-                suffix = format!("; {note}");
+            let drained = stop_now.run_until_cancelled(offering.drain_old(&apps, limit)).await;
+            let balancers = drained.and_then(Result::err);
+
+            // Clear the busy state before replying, so that the client's next command is not rejected.
+            let mut reply = Some(move |suffix: String| {
+                drop(busy);
+                let _ = done.send(suffix);
+            });
+
+            // A balancer that has not confirmed the drain may know no other port. Stopping the program would then take
+            // the site down there, so let the command end, and keep the program until that balancer has recovered.
+            if let Some(balancers) = &balancers
+                && offering.is_still_needed(&apps)
+                && let Some(reply) = reply.take()
+            {
+                warn!("restart: process {pid} keeps running, because {balancers}");
+                reply(format!("; process {pid} keeps running, because {balancers}"));
+                stop_now.run_until_cancelled(offering.wait_until_unneeded(&apps)).await;
             }
 
             program.stop(stop_timeout, false).await;
             drop(program);
             offering.remove_old(&apps).await;
 
-            // Clear the busy state before replying, so that the client's next command is not rejected.
-            drop(busy);
-            let _ = done.send(suffix);
+            let Some(reply) = reply else { return };
+            let note =
+                balancers.map(|balancers| format!("process {pid} was stopped after {limit:?}, although {balancers}"));
+            if let Some(note) = &note {
+                warn!("restart: {note}");
+            }
+            reply(note.map(|note| format!("; {note}")).unwrap_or_default());
         });
         retired
     }
@@ -712,15 +758,19 @@ impl ProgramSupervisor {
         let deadline = restart.deadline;
         let offering = &self.shared.offering;
         let smoke_test = restart.smoke_test(offering, &apps);
+        let member = &restart.member;
         let checked = async {
-            offering.wait_for_next(deadline).await?;
+            offering.wait_for_next(&apps, deadline).await?;
 
             show_progress(&self.report, SMOKE_TEST);
-            smoke_test.await
+            let remarks = smoke_test.await?;
+            member.reach(Milestone::Tested).await;
+            Ok(remarks)
         };
 
         let outcome = tokio::select! {
             checked = checked => checked,
+            failure = member.failure() => Err(failure),
             status = next.wait() => Err(restart.exit_text(status)),
             () = restart.reply.closed() => Err("the client has cancelled the restart".to_owned()),
         };
@@ -730,6 +780,7 @@ impl ProgramSupervisor {
                 Ok((next, apps))
             }
             Err(reason) => {
+                restart.member.fail();
                 next.stop(UNUSED_TIMEOUT, false).await;
                 Err(reason)
             }
@@ -970,7 +1021,7 @@ async fn watch_responses(
             WatchState::Watching if elapsed > length => "; waiting for the verdict on a page",
             WatchState::Watching => "",
         };
-        offering.divert_gets(state == WatchState::OldServesGets).await;
+        offering.divert_gets(apps, state == WatchState::OldServesGets).await;
 
         if elapsed >= next_progress {
             let client_errors = watch.client_errors();

@@ -17,16 +17,16 @@ use support::{PATIENCE, Running, eventually, free_port, require, short_or_full};
 const DATABASE: &str = "port = 'auto'\nprotocol = 'tcp'\ninternal = true\n";
 
 /// A balancer, and a backend that takes its sites from `/etc/scrimp`, as `scrimp deploy` needs.
-struct Machine {
+pub(super) struct Machine {
     _backend: Running,
     lb: Node,
-    listen: SocketAddr,
+    pub(super) listen: SocketAddr,
     releases: AtomicUsize,
     cluster: Cluster,
 }
 
 impl Machine {
-    fn start() -> Self {
+    pub(super) fn start() -> Self {
         require::sandbox();
         let cluster = Cluster::new();
         let lb = cluster.balancer("lb", "");
@@ -56,7 +56,7 @@ impl Machine {
     /// Deploys a new release of the site `shop` with this site file. Asserts the exit status and `fragments` of the
     /// output, and returns the output.
     #[track_caller]
-    fn deploy(&self, site: &str, deadline: &str, status: i32, fragments: &[&str]) -> String {
+    pub(super) fn deploy(&self, site: &str, deadline: &str, status: i32, fragments: &[&str]) -> String {
         let release = format!("/run/v{}", self.releases.fetch_add(1, Ordering::Relaxed));
         fs::create_dir(&release).unwrap();
         fs::write(format!("{release}/scrimp.toml"), site).unwrap();
@@ -68,17 +68,17 @@ impl Machine {
     }
 
     /// Returns the keys of an `[[app]]` that the balancer serves over HTTP.
-    fn public(&self, port: &str) -> String {
+    pub(super) fn public(&self, port: &str) -> String {
         format!("port = {port}\nlisten = {}\n", self.listen.port())
     }
 }
 
 /// Returns a program that runs a shell script.
-fn program(name: &str, script: &str) -> String {
+pub(super) fn program(name: &str, script: &str) -> String {
     format!("[[program]]\nname = '{name}'\ncommand = ['sh', '-c', {script:?}]\nstop-timeout = '5s'\n")
 }
 
-fn app(name: &str, program: &str, keys: &str) -> String {
+pub(super) fn app(name: &str, program: &str, keys: &str) -> String {
     format!("[[app]]\nname = '{name}'\nprogram = '{program}'\n{keys}")
 }
 

@@ -50,7 +50,7 @@ impl Backend {
 
         let checked = async {
             offering.start_checking_next(next.clone())?;
-            offering.wait_for_next(limit).await
+            offering.wait_for_next(&next, limit).await
         };
         if let Err(failure) = self.supervise(checked).await.flatten() {
             self.stop_files(&next, limit).await;
@@ -62,7 +62,7 @@ impl Backend {
         let outcome = self.supervise(offering.confirm(&names(next.iter()), limit)).await.flatten();
 
         let unused = if outcome.is_ok() { old } else { offering.exchange(None, &old).await };
-        offering.keep_in_reserve(&[]).await;
+        offering.end_reserve(&unused).await;
         self.stop_files(&unused, limit).await;
         outcome
     }
@@ -70,7 +70,7 @@ impl Backend {
     /// Stops the servers of `apps` once no balancer uses them, or after `limit`.
     async fn stop_files(&mut self, apps: &[AppConfig], limit: Duration) {
         let offering = self.offering.clone();
-        let _ = offering.start_checking_next(Vec::new());
+        offering.stop_checking_next();
 
         // Finish the drain even if `scrimp deploy` has exited. `supervise` notices that only while there is a deployment.
         let deployment = self.deployment.take();

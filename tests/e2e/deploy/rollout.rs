@@ -1,0 +1,83 @@
+//! Old programs that must stay: for the other programs of their site, or for a balancer that cannot load a new file.
+
+use std::time::Duration;
+use std::{fs, thread};
+
+use support::node::{Cluster, http_get};
+use support::{eventually, require};
+
+use super::one_process::{Machine, app, program};
+use crate::program_site::ProgramSite;
+
+/// Serves the page `/auth/LOGIN`, and redirects `/` to `/auth/LINK`. Both names are arguments. The body of the redirect
+/// is its target.
+const SERVER: &str = "
+import http.server, os, sys
+login, link = ('/auth/' + name for name in sys.argv[1:])
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response({'/': 302, login: 200}.get(self.path, 404))
+        self.send_header('Location', link)
+        self.send_header('Content-Length', len(link))
+        self.end_headers()
+        self.wfile.write(link.encode())
+    def log_message(*_): pass
+http.server.ThreadingHTTPServer(('', int(os.environ['PORT'])), Handler).serve_forever()
+";
+
+#[test]
+#[ignore = "needs namespaces"]
+fn programs_of_a_site_take_over_together() {
+    let python = require::program("python3");
+    let machine = Machine::start();
+    fs::write("/run/server.py", SERVER).unwrap();
+
+    let site = |link: &str, login: &str| {
+        let run = |login: &str| format!("exec {} /run/server.py {login} {link}", python.display());
+        let auth_keys = format!("{}path = '/auth'\nsmoke-test = []\n", machine.public("'auto'"));
+        let front = program("front", &run("none")) + &app("front", "front", &machine.public("'auto'"));
+        front + &program("auth", &run(login)) + &app("auth", "auth", &auth_keys)
+    };
+    let visit = || {
+        let (_, link) = http_get(machine.listen, "x", "/").unwrap();
+        (http_get(machine.listen, "x", &link).unwrap().0, link)
+    };
+    machine.deploy(&site("login", "login"), "20s", 0, &[]);
+
+    // The front page of the new release can only be tested once both programs have started.
+    thread::scope(|scope| {
+        let refused = scope.spawn(|| {
+            machine.deploy(&site("logn", "login"), "20s", 1, &["smoke test of front: GET / returns 404"]);
+        });
+        while !refused.is_finished() {
+            assert_eq!(visit(), (200, "/auth/login".to_owned()));
+            thread::sleep(Duration::from_millis(20));
+        }
+    });
+
+    machine.deploy(&site("v2", "v2"), "20s", 0, &["program front", "program auth"]);
+    assert_eq!(visit(), (200, "/auth/v2".to_owned()));
+}
+
+#[test]
+fn replaced_program_runs_until_a_balancer_has_recovered() {
+    let cluster = Cluster::new();
+    let broken = cluster.path("broken");
+    let generate = format!(
+        "mode = 'generate'\n[lb.generate]\ntarget = {:?}\ncheck = ['true']\nreload = ['test', '!', '-e', {broken:?}]\n",
+        cluster.path("out.conf")
+    );
+    let site = ProgramSite::start(cluster, &[&generate], "auto", "", &[]);
+
+    // After a failed reload, nobody knows which of the two ports the balancer uses.
+    fs::write(&broken, "").unwrap();
+    let (status, text) = site.run(&["restart", "--deadline", "2s"]);
+    assert!(status == 1 && text.contains("balancer lb0 cannot load a new configuration"), "{text}");
+    eventually("the program is kept", || site.backend.log().contains("keeps running, because balancer lb0"));
+    let offered = || site.backend.json("/v1/status")["local_apps"].as_array().unwrap().len();
+    assert_eq!(offered(), 2);
+
+    fs::remove_file(&broken).unwrap();
+    site.balancers[0].expect("reload", 0, &[]);
+    eventually("the program has stopped", || offered() == 1);
+}
