@@ -12,6 +12,7 @@ use std::time::Duration;
 use scrimp_model::app::{App, FixedHeader, Protocol, RuleTable, Transport};
 use scrimp_model::name::{AppName, DomainPattern, HTTP_PORT, HTTPS_PORT, PathPrefix, Port};
 use scrimp_model::path::RequestPath;
+use scrimp_model::rollout::{RemoteRoute, Survey, WorkingPage};
 use scrimp_model::smoke::{Page, PageResult, SMOKE_TIMEOUT};
 use url::{Position, Url};
 
@@ -31,7 +32,12 @@ pub struct Site {
     pub apps: Vec<App>,
     /// The other applications of the machine. They may have routes inside the site's domains.
     pub neighbours: Vec<App>,
+    /// What other machines serve in the site's domains.
+    pub survey: Survey,
 }
+
+/// How well a route matches a request: the rank of its domain, and then the length of its path. The highest wins.
+type Rank = (usize, usize);
 
 /// Where a visitor's connection arrives.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,6 +66,31 @@ pub struct Address {
     host: Option<String>,
     /// The path, perhaps with a query.
     path: String,
+}
+
+impl Address {
+    /// Ranks the best domain of `app` for this address. Returns `None` if the application is at another port or host.
+    fn rank_app(&self, app: &App) -> Option<usize> {
+        if app.protocol.transport() != Transport::Http || Entrance::of(app) != self.entrance {
+            return None;
+        }
+        self.rank_domains(if app.is_internal() { &[] } else { &app.domains })
+    }
+
+    /// Ranks the best of `domains` that covers the host, or returns `None` if none does. As on a balancer, an exact
+    /// domain wins over a wildcard, and a wildcard over an empty list, which takes any host.
+    fn rank_domains(&self, domains: &[DomainPattern]) -> Option<usize> {
+        if domains.is_empty() {
+            return Some(0);
+        }
+
+        let host: DomainPattern = self.host.as_ref()?.parse().ok()?;
+        let rank = |domain: &DomainPattern| match domain {
+            DomainPattern::Exact(_) => usize::MAX,
+            DomainPattern::Wildcard(parent) => parent.as_str().len(),
+        };
+        domains.iter().filter(|domain| domain.covers(&host)).map(rank).max()
+    }
 }
 
 /// Shows the host and the path. It leaves out the query, which may contain a token.
@@ -149,30 +180,81 @@ impl Site {
     /// Returns the application of this site that gets a request, and the path prefix of its route. Returns `None` if
     /// there is no route, or if the best one belongs to another site.
     fn route(&self, address: &Address) -> Option<(&App, &PathPrefix)> {
-        let host = address.host.as_ref().and_then(|host| host.parse::<DomainPattern>().ok());
-        let path = RequestPath::read(address.path.as_str());
+        let (rank, app, prefix) = self.best_local_route(address)?;
 
-        // As on a balancer, an exact domain wins over a wildcard, and a wildcard over an application without domains.
-        // Among equal domains, the longest path wins.
-        let rank_domain = |domain: &DomainPattern| match domain {
-            _ if !host.as_ref().is_some_and(|host| domain.covers(host)) => None,
-            DomainPattern::Exact(_) => Some(usize::MAX),
-            DomainPattern::Wildcard(parent) => Some(parent.as_str().len()),
-        };
+        // A remote route of the same rank is the same route, which this machine serves too.
+        let is_shadowed = self.best_remote_rank(address).is_some_and(|remote| remote > rank);
+        let is_own = self.apps.iter().any(|own| own.name == app.name);
+        (is_own && !is_shadowed).then_some((app, prefix))
+    }
+
+    /// Returns the best route for `address` among all applications of this machine.
+    fn best_local_route(&self, address: &Address) -> Option<(Rank, &App, &PathPrefix)> {
+        let path = RequestPath::read(address.path.as_str());
         let mut routes = Vec::new();
         for app in self.neighbours.iter().chain(&self.apps) {
-            let is_at_entrance = app.protocol.transport() == Transport::Http && Entrance::of(app) == address.entrance;
-            let takes_any_host = app.domains.is_empty() || app.is_internal();
-            let domain_rank = if takes_any_host { Some(0) } else { app.domains.iter().filter_map(rank_domain).max() };
-
-            if is_at_entrance && let Some(domain_rank) = domain_rank {
+            if let Some(domain_rank) = address.rank_app(app) {
                 let prefixes = app.paths.iter().filter(|prefix| prefix.covers(path.resolved()));
                 routes.extend(prefixes.map(|prefix| ((domain_rank, prefix.as_str().len()), app, prefix)));
             }
         }
+        routes.into_iter().max_by_key(|(rank, ..)| *rank)
+    }
 
-        let (_, app, prefix) = routes.into_iter().max_by_key(|(rank, ..)| *rank)?;
-        self.apps.iter().any(|own| own.name == app.name).then_some((app, prefix))
+    /// Returns the rank of the best known route for `address` on other machines.
+    fn best_remote_rank(&self, address: &Address) -> Option<Rank> {
+        let rank = |route: &RemoteRoute| {
+            let domain_rank = address.rank_domains(route.domain.as_slice())?;
+            Some((domain_rank, route.path.as_str().len()))
+        };
+        self.remote_routes_at(address).filter_map(rank).max()
+    }
+
+    /// Returns the known routes of other machines that cover the port and the path of `address`, at any domain.
+    fn remote_routes_at(&self, address: &Address) -> impl Iterator<Item = &RemoteRoute> {
+        let path = RequestPath::read(address.path.as_str());
+        let routes = self.survey.surroundings.routes.iter().flatten();
+        routes
+            .filter(move |route| Entrance::Port(route.listen) == address.entrance && route.path.covers(path.resolved()))
+    }
+
+    /// Whether it is certain that no machine has a route for `address`.
+    fn is_unserved(&self, address: &Address) -> bool {
+        let is_surveyed = self.survey.apps.iter().any(|app| !app.is_internal() && address.rank_app(app).is_some());
+        if !is_surveyed || self.survey.surroundings.routes.is_none() {
+            return false;
+        }
+        if address.host.is_some() {
+            return self.best_local_route(address).is_none() && self.best_remote_rank(address).is_none();
+        }
+
+        // Visitors may reach a site without domains by any host, so a route at any domain may serve them.
+        let path = RequestPath::read(address.path.as_str());
+        let has_route = |app: &App| {
+            Entrance::of(app) == address.entrance && app.paths.iter().any(|prefix| prefix.covers(path.resolved()))
+        };
+        !self.neighbours.iter().chain(&self.apps).any(has_route) && self.remote_routes_at(address).next().is_none()
+    }
+
+    /// Returns the result of a page on another machine, as the reference for a visit of this version that has failed at
+    /// `failed_at`. Returns `None` if the page is not known to work there, or if the results are not comparable.
+    #[must_use]
+    pub fn result_elsewhere(&self, comparison: &Comparison, failed_at: &Address) -> Option<PageResult> {
+        let Comparison { app, page, new, .. } = comparison;
+        let index = app.smoke_test()?.pages.iter().position(|other| other == page)?;
+        let is_page = |working: &&WorkingPage| working.app == app.name && working.index == index;
+        let status = self.survey.surroundings.working_pages.iter().filter(is_page).map(|page| page.status).min()?;
+
+        // The balancer has asked the application itself, without the site's rules, and only at the main domain.
+        let reaches_app = |address: &Address| {
+            let mut visit = Visit::new(self, address.clone());
+            matches!(visit.step(), VisitStep::Send(_)) && visit.address == *address
+        };
+        let is_same_request = comparison.is_main(new) && reaches_app(new);
+
+        // A redirect that the balancer has not followed may lead to the same failure there.
+        let is_comparable = status < 300 || failed_at == new;
+        (is_same_request && is_comparable).then_some(PageResult::Status(status, Duration::ZERO))
     }
 
     /// Whether one of the site's `domains` covers `host`.
@@ -217,7 +299,8 @@ pub struct Response {
 pub enum VisitStep {
     /// Send this request, and pass its response to [`Visit::record`].
     Send(Request),
-    /// The visit has ended. A visit that a redirect leads out of the site has the status of that redirect.
+    /// The visit has ended. A visit that a redirect leads out of the site has the status of that redirect, or
+    /// 404 if no machine serves its target.
     Done(PageResult),
 }
 
@@ -258,7 +341,9 @@ impl<'a> Visit<'a> {
 
     /// Applies the site's settings to the current address, and follows the redirects that a balancer would send itself.
     pub fn step(&mut self) -> VisitStep {
-        let Some((app, prefix)) = self.site.route(&self.address) else { return done(self.status) };
+        let Some((app, prefix)) = self.site.route(&self.address) else {
+            return done(if self.site.is_unserved(&self.address) { 404 } else { self.status });
+        };
         let address = self.address.clone();
         let path = RequestPath::read(address.path.as_str());
         let mut request = Request {

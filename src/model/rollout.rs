@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::app::App;
 use crate::deploy::DEPLOY_APPS_MAX;
-use crate::name::{APP_NAME_BYTES_MAX, AppName};
+use crate::name::{APP_NAME_BYTES_MAX, AppName, DomainPattern, PathPrefix, Port};
 
 /// Maximum encoded length of a [`Query`], without the applications of a dry run. Those count toward the offer's limit.
 pub const QUERY_BYTES_MAX: usize = 16 + DEPLOY_APPS_MAX * (1 + APP_NAME_BYTES_MAX);
@@ -61,4 +61,55 @@ impl Question {
             Self::Rollout(_) | Self::Baseline(_) => &[],
         }
     }
+}
+
+/// What other machines serve around the applications of a dry run. A balancer reports this for the deploy's smoke test,
+/// because a backend knows only its own applications.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Surroundings {
+    /// The other HTTP routes that can match the applications' hosts. `None` if they are unknown, or too many.
+    pub routes: Option<Vec<RemoteRoute>>,
+    /// The pages that work on another machine, for the applications that the backend does not offer as ready.
+    pub working_pages: Vec<WorkingPage>,
+}
+
+impl Surroundings {
+    /// Adds the report of another balancer, which may know other routes and backends.
+    #[must_use]
+    pub fn merge(mut self, other: Self) -> Self {
+        self.routes = self.routes.zip(other.routes).map(|(own, others)| [own, others].concat());
+        self.working_pages.extend(other.working_pages);
+        self
+    }
+}
+
+/// An HTTP route that another machine serves.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RemoteRoute {
+    /// The port at which clients connect. Port 80 also stands for 443.
+    pub listen: Port,
+    /// The host. `None` stands for any host.
+    pub domain: Option<DomainPattern>,
+    /// The path prefix.
+    pub path: PathPrefix,
+}
+
+/// A page of a smoke test for which another machine returns a status below 400, at the application's main domain.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkingPage {
+    /// The proposed application.
+    pub app: AppName,
+    /// The position of the page in that application's smoke test.
+    pub index: usize,
+    /// The status. It is 3xx if a redirect leaves the application, because the balancer does not follow that.
+    pub status: u16,
+}
+
+/// The result of a dry run for the smoke test. The default knows nothing about other machines.
+#[derive(Debug, Clone, Default)]
+pub struct Survey {
+    /// The applications that the backend has asked about.
+    pub apps: Vec<App>,
+    /// The merged replies of the balancers.
+    pub surroundings: Surroundings,
 }

@@ -15,6 +15,7 @@ use scrimp_health::smoke::send_request;
 use scrimp_judge::deploy::{SmokeStep, SmokeTrial, better_result};
 use scrimp_judge::visit::{Address, Comparison, Site, Visit, VisitStep};
 use scrimp_model::name::{AppName, SiteName};
+use scrimp_model::rollout::Survey;
 use scrimp_model::smoke::{PageResult, SMOKE_TIMEOUT};
 use scrimp_model::tunnel::Location;
 use tokio::sync::Mutex;
@@ -86,13 +87,15 @@ enum Finding {
 impl SmokeRun {
     /// Requests the pages of the smoke tests from the version of `site` that runs now. `new_apps` are all applications
     /// of the machine after the change. The pages are those of the site's applications that `is_tested` selects.
-    /// They have `limit` together, because the deploy may be the fix for an old version that hangs.
+    /// They have `limit` together, because the deploy may be the fix for an old version that hangs. Without a
+    /// `survey`, the test knows only this machine.
     pub async fn begin(
         offering: &Offering,
         site: Option<&SiteName>,
         new_apps: &[AppConfig],
         is_tested: impl Fn(&AppConfig) -> bool,
         limit: Duration,
+        survey: Option<Survey>,
     ) -> Self {
         let old_apps = offering.apps();
         let is_own = |app: &&AppConfig| app.site.as_ref() == site;
@@ -101,8 +104,9 @@ impl SmokeRun {
         for app in old_apps.iter().filter(is_own) {
             old_locations.insert(app.app.name.clone(), offering.checked_location(app));
         }
-        let old = version_of(site, &old_apps);
-        let new = version_of(site, new_apps);
+        let survey = survey.unwrap_or_default();
+        let old = version_of(site, &old_apps, survey.clone());
+        let new = version_of(site, new_apps, survey);
         let mut run = Self { offering: offering.clone(), old, old_locations, new, state: Mutex::default() };
 
         let mut comparisons = Vec::new();
@@ -226,7 +230,7 @@ impl SmokeRun {
         let old_now =
             if replacement == Replacement::InPlace { None } else { Some(self.request_old(&page.comparison).await) };
         let old_serves = matches!(old_now, Some(PageResult::Status(..500, _)));
-        let reference = old_now.into_iter().fold(page.before.clone(), better_result);
+        let reference = old_now.into_iter().fold(self.best_known_result(page, &address), better_result);
 
         let noun = page.noun();
         let description = page.describe(&failure, &address);
@@ -255,6 +259,13 @@ impl SmokeRun {
             }
             _ => Ok(Finding::Passed),
         }
+    }
+
+    /// Returns the best result that a page had before the deploy, on this machine or on another one. `failed_at` is the
+    /// address at which the new version fails.
+    fn best_known_result(&self, page: &TestedPage, failed_at: &Address) -> PageResult {
+        let elsewhere = self.new.result_elsewhere(&page.comparison, failed_at);
+        elsewhere.into_iter().fold(page.before.clone(), better_result)
     }
 
     /// Requests a page from the old version, and again if it fails at once. One stray error must not excuse the new
@@ -296,10 +307,10 @@ impl TestedPage {
 }
 
 /// Splits the applications of a machine into those of `site` and the others.
-fn version_of(site: Option<&SiteName>, apps: &[AppConfig]) -> Site {
+fn version_of(site: Option<&SiteName>, apps: &[AppConfig], survey: Survey) -> Site {
     let (own, others): (Vec<&AppConfig>, Vec<&AppConfig>) = apps.iter().partition(|app| app.site.as_ref() == site);
     let plain = |apps: Vec<&AppConfig>| apps.into_iter().map(|app| app.app.clone()).collect();
-    Site { apps: plain(own), neighbours: plain(others) }
+    Site { apps: plain(own), neighbours: plain(others), survey }
 }
 
 /// Opens `address` in one version of a site. Returns the result, and the last address that was requested. Returns `None`

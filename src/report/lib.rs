@@ -34,6 +34,7 @@ use scrimp_model::key::KeyId;
 use scrimp_model::member::NodeId;
 use scrimp_model::name::{AppName, NodeName, Port, Release};
 use scrimp_model::pass::Pass;
+use scrimp_model::rollout::Surroundings;
 use scrimp_model::tunnel::Location;
 use scrimp_model::wire;
 use scrimp_sys::time::Time;
@@ -505,6 +506,9 @@ pub struct OfferFeedback {
     /// `None` until the balancer has seen the query.
     #[serde(with = "wire::added")]
     pub verdict: Option<Verdict>,
+    /// What other machines serve around the applications of a dry run that has passed. `None` for any other query.
+    #[serde(with = "wire::added")]
+    pub surroundings: Option<Surroundings>,
 }
 
 /// A balancer's reply to the [query](scrimp_model::rollout::Query) of a deploy, ordered from best to worst. Each

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use scrimp_model::deploy::{Takeover, TrafficReport};
 use scrimp_model::name::NodeName;
+use scrimp_model::rollout::Surroundings;
 use scrimp_model::wire;
 use scrimp_report::warning::{BalancerWarnings, OfferWarning};
 use scrimp_report::{OfferFeedback, OfferProblem, Verdict};
@@ -26,8 +27,8 @@ const FORGET_AFTER: Duration = Duration::from_secs(15);
 
 /// Maximum encoded length of the fixed part of a balancer's feedback to a backend. That excludes the problems, the
 /// warnings, the traffic report and the verdict, but includes a final [`OfferProblem::More`] and
-/// [`OfferWarning::More`].
-const FRAME_BYTES_MAX: usize = 42;
+/// [`OfferWarning::More`], and the encoding of absent surroundings.
+const FRAME_BYTES_MAX: usize = 44;
 
 /// How many copies of its first feedback message a balancer sends to a backend, in case of packet loss. If none arrives
 /// during an upgrade, the backend's new process aborts the upgrade.
@@ -42,8 +43,8 @@ pub(super) struct Feedback {
 }
 
 /// Truncates the lists of problems and warnings so that the feedback fits into a datagram, and marks each list that was
-/// cut. The warnings get the space that the problems leave.
-fn shorten(OfferFeedback { problems, warnings, traffic, floating, verdict, .. }: &mut OfferFeedback) {
+/// cut. The warnings get the space that the problems leave, and the surroundings get the rest.
+fn shorten(OfferFeedback { problems, warnings, traffic, floating, verdict, surroundings, .. }: &mut OfferFeedback) {
     // A failure and a traffic report may not fit together. The failure rolls the deploy back, so it matters more.
     if *verdict > Some(Verdict::Pending) {
         *traffic = TrafficReport::None;
@@ -61,6 +62,13 @@ fn shorten(OfferFeedback { problems, warnings, traffic, floating, verdict, .. }:
     if truncate_to_fit(warnings, &mut free_bytes) > 0 {
         warnings.push(OfferWarning::More);
     }
+
+    // Send all routes or none. With a part of them, the backend would conclude that nobody serves the others.
+    let fits = |surroundings: &Surroundings| wire::encode(&wire::Part(Some(Some(surroundings)))).len() <= free_bytes;
+    if let Some(too_large) = surroundings.as_mut().filter(|surroundings| !fits(surroundings)) {
+        too_large.routes = None;
+    }
+    surroundings.take_if(|surroundings| !fits(surroundings));
 }
 
 /// Keeps the first `items` that fit into `free_bytes`, and subtracts their size from it. Returns how many were dropped.
@@ -208,6 +216,9 @@ impl Core {
                     other.verdict = other.verdict.take().zip(verdict.clone()).map(|(a, b)| a.max(b));
                 })
                 .or_insert_with(|| OfferFeedback { open, idle, verdict, ..OfferFeedback::default() });
+            if let Some(surroundings) = current.and_then(|last| last.offer.surroundings.as_ref()) {
+                entry.surroundings.get_or_insert_with(|| surroundings.clone());
+            }
             if let Some(last) = received {
                 entry.floating.extend(last.offer.floating.iter().take(2));
                 entry.problems.extend(last.offer.problems.iter().cloned());

@@ -606,6 +606,7 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
         idle: scrimp_report::IdleApps::all_but([]),
         traffic: traffic.clone(),
         verdict: Some(scrimp_report::Verdict::Pending),
+        surroundings: Some(scrimp_model::rollout::Surroundings::default()),
     };
 
     let feedback = HashMap::from([(other.node, feedback)]);

@@ -39,16 +39,19 @@ fn app(words: &str) -> App {
 fn site(apps: &str) -> Site {
     let apps = apps.split(';').filter(|words| !words.is_empty()).map(app);
     let (neighbours, apps) = apps.partition(|app| app.name.as_str() == "other");
-    Site { apps, neighbours }
+    Site { apps, neighbours, survey: Survey::default() }
 }
 
 /// Opens `url`, which is a host and a path. `program` returns the response to each request. Returns these requests,
 /// followed by the result.
 fn open(apps: &str, url: &str, program: impl Fn(&Request) -> Response) -> String {
-    let site = site(apps);
+    open_site(&site(apps), url, program)
+}
+
+fn open_site(site: &Site, url: &str, program: impl Fn(&Request) -> Response) -> String {
     let (host, path) = url.split_at(url.find('/').unwrap());
     let host = (!host.is_empty()).then(|| host.to_owned());
-    let mut visit = Visit::new(&site, Address { entrance: Entrance::of(&site.apps[0]), host, path: path.to_owned() });
+    let mut visit = Visit::new(site, Address { entrance: Entrance::of(&site.apps[0]), host, path: path.to_owned() });
 
     let mut lines = Vec::new();
     let mut step = visit.step();
@@ -113,6 +116,53 @@ fn redirects_are_followed_only_within_the_site() {
 
     let to_own_address = redirects("/", "http://127.0.0.1:8000/x");
     assert_eq!(open(" ", "/", to_own_address), "shop 127.0.0.1:8000/, shop 127.0.0.1:8000/x, returns 200");
+}
+
+/// Builds a site whose balancer has reported the routes of the applications in `remote`.
+fn surveyed(apps: &str, remote: &str) -> Site {
+    let route = |app: &App| RemoteRoute {
+        listen: app.listen,
+        domain: app.domains.first().cloned(),
+        path: app.paths[0].clone(),
+    };
+    let mut surveyed = site(apps);
+    surveyed.survey.apps = surveyed.apps.clone();
+    surveyed.survey.surroundings.routes = Some(site(remote).apps.iter().map(route).collect());
+    surveyed
+}
+
+#[test]
+fn more_specific_route_of_another_machine_is_another_site() {
+    let followed = "shop a.test/, shop a.test/docs/, returns 200";
+    for (remote, expected) in [
+        ("domain=a.test path=/docs", "shop a.test/, returns 302"),
+        ("domain=a.test path=/docs listen=8080", followed),
+        ("domain=a.test", followed),
+        ("path=/docs", followed),
+    ] {
+        let site = surveyed("domain=a.test", remote);
+        assert_eq!(open_site(&site, "a.test/", redirects("/", "/docs/")), expected, "{remote}");
+    }
+}
+
+#[test]
+fn redirect_to_a_path_that_no_machine_serves_returns_404() {
+    let shop = "domain=a.test path=/app";
+    let mut other_domain_surveyed = surveyed(shop, "");
+    other_domain_surveyed.survey.apps = vec![app("domain=b.test")];
+
+    for (site, status) in [
+        (surveyed(shop, ""), 404),
+        (surveyed(shop, "domain=b.test; domain=a.test path=/docs"), 404),
+        (surveyed(shop, "domain=a.test path=/accounts"), 302),
+        (surveyed(shop, "domain=*.a.test; path=/"), 302),
+        (surveyed(&format!("{shop}; name=other domain=a.test"), ""), 302),
+        (other_domain_surveyed, 302),
+        (site(shop), 302),
+    ] {
+        let result = open_site(&site, "a.test/app/", redirects("/app/", "/accounts/login/"));
+        assert_eq!(result, format!("shop a.test/app/, returns {status}"), "{site:?}");
+    }
 }
 
 #[test]

@@ -168,7 +168,7 @@ impl Updater {
         let has_tried_stores = self.publisher.known_routes.has_tried_stores();
 
         let Update { pools, cost } = self.publisher.update(Arc::clone(&members), source, inputs.clone()).await?;
-        let cost = cost + self.verdicts.begin(&members, &pools, &inputs).await;
+        let cost = cost + self.verdicts.begin(&members, &pools, &inputs, &self.gossip.tunnels).await;
         let computed_at = Instant::now();
         pace.charge(cost, computed_at);
 

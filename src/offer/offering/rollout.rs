@@ -13,7 +13,7 @@ use std::time::Duration;
 use scrimp_config::AppConfig;
 use scrimp_model::app::{App, AppState};
 use scrimp_model::name::{AppName, NodeName};
-use scrimp_model::rollout::{Query, Question};
+use scrimp_model::rollout::{Query, Question, Surroundings, Survey};
 use scrimp_report::{JoinReport, LocalAppReport, Verdict};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::OwnedMutexGuard;
@@ -30,6 +30,12 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The verdict of each running balancer. `None` for one that has not replied to the query.
 type Verdicts = BTreeMap<NodeName, Option<Verdict>>;
+
+/// The replies of the balancers to one query.
+struct Replies {
+    verdicts: Verdicts,
+    surroundings: Surroundings,
+}
 
 /// Returns the message of the first verdict that must stop the deploy.
 fn find_failure(verdicts: &Verdicts) -> Option<String> {
@@ -69,18 +75,36 @@ impl Drop for Asking {
 impl Offering {
     /// Asks the balancers whether they would serve `apps`, in place of the offered applications with the same names.
     /// Skips that if the offer has no room for both versions. A refusal is then found by [`Offering::confirm`].
+    /// Returns what other machines serve around them.
     ///
     /// # Errors
     /// If a balancer would refuse one of them, or could not load it. The message has its name and its error.
-    pub async fn dry_run(&self, apps: Vec<App>) -> Result<(), String> {
-        let is_empty = apps.is_empty();
-        let question = Question::DryRun(apps);
+    pub async fn dry_run(&self, apps: Vec<App>) -> Result<Survey, String> {
+        let Some(Replies { verdicts, surroundings }) = self.propose(&apps, is_decided).await else {
+            return Ok(Survey::default());
+        };
+        find_failure(&verdicts).map_or(Ok(Survey { apps, surroundings }), Err)
+    }
+
+    /// Asks what other machines serve around `apps`, which are offered already. The balancers have nothing to load, so
+    /// one reply is enough, and a refusal does not matter.
+    pub async fn survey(&self, apps: Vec<App>) -> Survey {
+        let is_enough = |verdicts: &Verdicts| {
+            is_complete(verdicts) || verdicts.values().any(|verdict| *verdict == Some(Verdict::Passed))
+        };
+        let replies = self.propose(&apps, is_enough).await;
+        replies.map(|Replies { surroundings, .. }| Survey { apps, surroundings }).unwrap_or_default()
+    }
+
+    /// Asks for a dry run of `apps`. Returns `None` if there are none, or if the offer has no room for them.
+    async fn propose(&self, apps: &[App], is_enough: fn(&Verdicts) -> bool) -> Option<Replies> {
+        let question = Question::DryRun(apps.to_vec());
         let with_query = Apps { query: Some(Query { number: 0, question: question.clone() }), ..self.apps.get() };
-        if is_empty || with_query.check_size().is_err() {
-            return Ok(());
+        if apps.is_empty() || with_query.check_size().is_err() {
+            return None;
         }
 
-        find_failure(&self.ask(question, is_decided, EARLY_TIMEOUT).await).map_or(Ok(()), Err)
+        Some(self.ask(question, is_enough, EARLY_TIMEOUT).await)
     }
 
     /// Has the balancers record how they serve the applications in `names` now, before a deploy replaces them or adds
@@ -123,7 +147,7 @@ impl Offering {
         self.wait_until_started(names).await;
 
         let limit = limit.max(DRAIN_TIMEOUT);
-        let verdicts = self.ask(Question::Rollout(Question::list(names)), is_enough, limit).await;
+        let verdicts = self.ask(Question::Rollout(Question::list(names)), is_enough, limit).await.verdicts;
         if let Some(failure) = find_failure(&verdicts) {
             return Err(failure);
         }
@@ -172,8 +196,8 @@ impl Offering {
     }
 
     /// Puts `question` into the offer until `is_enough` accepts the verdicts, or `limit` has passed. Returns the last
-    /// verdicts.
-    async fn ask(&self, question: Question, is_enough: fn(&Verdicts) -> bool, limit: Duration) -> Verdicts {
+    /// replies.
+    async fn ask(&self, question: Question, is_enough: fn(&Verdicts) -> bool, limit: Duration) -> Replies {
         let _asking = Asking { offering: self.clone(), _turn: Arc::clone(&self.query_lock).lock_owned().await };
 
         let number = self.apps.get().queries.wrapping_add(1);
@@ -192,6 +216,10 @@ impl Offering {
 
         let mut reports = self.gossip.join.clone();
         let _ = timeout(limit, reports.wait_for(|report| is_current(report) && is_enough(&verdicts(report)))).await;
-        verdicts(&reports.get())
+
+        let report = reports.get();
+        let reported = report.feedback.values().filter_map(|feedback| feedback.surroundings.clone());
+        let surroundings = if is_current(&report) { reported.reduce(Surroundings::merge) } else { None };
+        Replies { verdicts: verdicts(&report), surroundings: surroundings.unwrap_or_default() }
     }
 }

@@ -346,7 +346,7 @@ impl ProgramSupervisor {
                 app.program == Some(self.name()) && (app.has_auto_port || restart.strategy != Strategy::Overlap)
             };
             let site = restart.config.site.as_ref();
-            let smoke = SmokeRun::begin(offering, site, &offering.apps(), is_replaced, restart.deadline).await;
+            let smoke = SmokeRun::begin(offering, site, &offering.apps(), is_replaced, restart.deadline, None).await;
             restart.smoke = Some(Arc::new(smoke));
         }
 

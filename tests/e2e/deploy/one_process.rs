@@ -11,6 +11,7 @@ use std::{fs, thread};
 use rustix::process::{Pid, Signal, kill_process};
 use support::application::Application;
 use support::node::{Cluster, Node, http_get, run, scrimp};
+use support::origin::Origin;
 use support::{PATIENCE, Running, eventually, free_port, require, short_or_full};
 
 /// The keys of an `[[app]]` that make it a database.
@@ -329,4 +330,19 @@ fn database_of_another_service_does_not_prevent_the_overlap() {
 
     backend.expect("restart", 0, &[]);
     assert!(backend.log().contains("takes over from process"), "{}", backend.log());
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn first_deploy_to_a_machine_is_compared_with_other_machines() {
+    let machine = Machine::start();
+    let origin = Origin::named("web");
+    let web = format!("web:{},listen={}", origin.port(), machine.listen.port());
+    let _other = machine.cluster.backend("b", &[&web]);
+    machine.lb.wait_ready_backends("web", 1);
+
+    // The release's program only waits, and this origin responds at its port.
+    let broken = Origin::http(|_| Some(b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n".to_vec()));
+    let site = program("web", "exec sleep 1000") + &app("web", "web", &machine.public(&broken.port().to_string()));
+    machine.deploy(&site, "20s", 1, &["GET / returns 400"]);
 }

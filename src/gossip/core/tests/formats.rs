@@ -12,7 +12,7 @@ use scrimp_model::deploy::{
 use scrimp_model::document::{Topic, digest_of};
 use scrimp_model::member::{NodeId, Role};
 use scrimp_model::pass::Pass;
-use scrimp_model::rollout::{Query, Question};
+use scrimp_model::rollout::{Query, Question, RemoteRoute, Surroundings, WorkingPage};
 use scrimp_model::shared_settings::{SharedSetting, SharedValue};
 use scrimp_model::testing::{Growth, backend, check_format, check_text, vector, vector_bytes, with_unknown_variants};
 use scrimp_model::worker::Worker;
@@ -105,6 +105,14 @@ fn feedback() -> OfferFeedback {
         traffic: TrafficReport::Counted(vec![traffic]),
         floating: vec![(parse("10.0.0.5"), parse("10.0.0.1"))],
         verdict: Some(Verdict::CannotLoad(cause())),
+        surroundings: Some(Surroundings {
+            routes: Some(vec![RemoteRoute {
+                listen: parse("80"),
+                domain: Some(parse("example.com")),
+                path: parse("/docs"),
+            }]),
+            working_pages: vec![WorkingPage { app: parse("shop"), index: 1, status: 200 }],
+        }),
         warnings: vec![
             OfferWarning::UntestedPort(parse("a")),
             OfferWarning::OpenPort(parse("b"), address()),

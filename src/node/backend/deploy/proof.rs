@@ -29,15 +29,23 @@ impl Backend {
         involved.sort();
         involved.dedup();
 
-        let ask_balancers = async {
-            if !proposed.is_empty() {
-                offering.dry_run(proposed).await?;
+        // The smoke test must know what other machines serve, even if the balancers have nothing to load.
+        let has_changes = !proposed.is_empty();
+        let survey = if has_changes {
+            self.supervise(offering.dry_run(proposed)).await??
+        } else {
+            let is_tested = |app: &App| !app.is_internal() && app.smoke_test().is_some();
+            let tested = of_site(&new_apps, site).map(|app| app.app.clone()).filter(is_tested).collect();
+            self.supervise(offering.survey(tested)).await?
+        };
+
+        let record_faults = async {
+            if has_changes {
                 offering.baseline(&involved).await;
             }
-            Ok::<_, String>(())
         };
-        let record_pages = async { Ok(SmokeRun::begin(&offering, Some(site), &new_apps, |_| true, limit).await) };
-        let ((), smoke) = self.supervise(async { tokio::try_join!(ask_balancers, record_pages) }).await??;
+        let record_pages = SmokeRun::begin(&offering, Some(site), &new_apps, |_| true, limit, Some(survey));
+        let ((), smoke) = self.supervise(async { tokio::join!(record_faults, record_pages) }).await?;
 
         self.deployment = Some(Deployment { smoke: Some(Arc::new(smoke)), ..deployment });
         Ok(String::new())

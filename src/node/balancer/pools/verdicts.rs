@@ -6,11 +6,13 @@
 //!  rollout:  wait for a probe of each endpoint ──► wait until the proxy or nginx uses the pools ──► verdict
 //! ```
 //!
-//! A baseline takes the steps of a rollout, but only records the faults that it finds.
+//! A baseline takes the steps of a rollout, but only records the faults that it finds. A dry run also reports the
+//! [`surroundings`] of its applications.
 
 mod rollout;
+mod surroundings;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -25,6 +27,8 @@ use scrimp_offer::feedback::missing_login_servers;
 use scrimp_report::{GenerateReport, ListenReport, OfferFeedback, OfferProblem, ProxyCounters, Verdict};
 use scrimp_sys::time::cpu_time;
 use scrimp_sys::watch::Watched as _;
+use scrimp_tunnel::Tunnels;
+use surroundings::{Plan, Search};
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -51,6 +55,8 @@ pub(crate) struct Verdicts {
     progress: HashMap<NodeId, (u32, Stage)>,
     /// The faults that each backend's applications had before their last deploy.
     baselines: HashMap<NodeId, KnownFaults>,
+    /// The search for the surroundings of each backend's dry run.
+    searches: HashMap<NodeId, Search>,
 }
 
 enum Stage {
@@ -66,15 +72,28 @@ enum Stage {
 
 impl Verdicts {
     pub(crate) fn new(serving: watch::Receiver<Serving>) -> Self {
-        Self { serving, progress: HashMap::new(), baselines: HashMap::new() }
+        Self { serving, progress: HashMap::new(), baselines: HashMap::new(), searches: HashMap::new() }
     }
 
     /// Begins the queries that are new in `roster`, and forgets those that are gone. `pools` were computed from
     /// `roster` and `inputs`. Returns the CPU time that the dry runs took.
-    pub(super) async fn begin(&mut self, roster: &Arc<Roster>, pools: &Arc<Pools>, inputs: &PoolInputs) -> Duration {
+    pub(super) async fn begin(
+        &mut self,
+        roster: &Arc<Roster>,
+        pools: &Arc<Pools>,
+        inputs: &PoolInputs,
+        tunnels: &Arc<Tunnels>,
+    ) -> Duration {
         let mut known = std::mem::take(&mut self.progress);
         let mut cost = Duration::ZERO;
         self.baselines.retain(|node, _| roster.members.iter().any(|member| member.id == *node));
+
+        // Dropping a search cancels its requests, so each backend has at most one running.
+        let is_unchanged = |(member, query): &(&Member, &Query)| {
+            known.get(&member.id).is_some_and(|(number, _)| *number == query.number)
+        };
+        let unchanged: HashSet<NodeId> = queries(roster).filter(is_unchanged).map(|(member, _)| member.id).collect();
+        self.searches.retain(|node, _| unchanged.contains(node));
 
         for (member, query) in queries(roster) {
             let stage = match (known.remove(&member.id), &query.question) {
@@ -82,7 +101,7 @@ impl Verdicts {
                 (_, Question::Rollout(_) | Question::Baseline(_)) => Stage::Connecting(Instant::now()),
                 (_, Question::DryRun(apps)) => {
                     let preview = Preview { node: member.id, apps: apps.clone(), inputs: inputs.clone() };
-                    let (stage, took) = self.dry_run(preview, Arc::clone(roster), Arc::clone(pools)).await;
+                    let (stage, took) = self.dry_run(preview, Arc::clone(roster), Arc::clone(pools), tunnels).await;
                     cost += took;
                     stage
                 }
@@ -93,8 +112,17 @@ impl Verdicts {
         cost
     }
 
-    /// Computes the pools of a dry run, and passes their routes to the generator. Also returns the CPU time.
-    async fn dry_run(&self, preview: Preview, roster: Arc<Roster>, pools: Arc<Pools>) -> (Stage, Duration) {
+    /// Computes the pools of a dry run, passes their routes to the generator, and starts the search for their
+    /// surroundings. Also returns the CPU time.
+    async fn dry_run(
+        &mut self,
+        preview: Preview,
+        roster: Arc<Roster>,
+        pools: Arc<Pools>,
+        tunnels: &Arc<Tunnels>,
+    ) -> (Stage, Duration) {
+        let node = preview.node;
+
         // Compute on a blocking thread, so that a large offer does not delay the probes and the admin API.
         let compute = move || {
             let began = cpu_time();
@@ -105,6 +133,10 @@ impl Verdicts {
             return (Stage::Done(Verdict::Pending), Duration::ZERO);
         };
 
+        let routes = routes.map(|(routes, plan)| {
+            self.searches.insert(node, plan.start(tunnels));
+            routes
+        });
         let stage = match (routes, self.serving.get()) {
             (Err(problem), _) => Stage::Done(Verdict::Refuses(problem.failure().into())),
             (Ok(_), Serving::NotYet | Serving::Proxy { .. }) => Stage::Done(Verdict::Passed),
@@ -134,7 +166,18 @@ impl Verdicts {
 
             let rollout =
                 Rollout { member, question: &query.question, problems: &feedback.problems, pools, serving: &serving };
-            let verdict = stage.advance(&rollout, self.baselines.entry(member.id).or_default());
+            let mut verdict = stage.advance(&rollout, self.baselines.entry(member.id).or_default());
+
+            // The backend withdraws its query once it has the verdict, so that must wait for the surroundings.
+            if verdict == Verdict::Passed
+                && let Some(search) = self.searches.get_mut(&member.id)
+            {
+                feedback.surroundings = search.result();
+                if feedback.surroundings.is_none() {
+                    verdict = Verdict::Pending;
+                }
+            }
+
             is_pending |= verdict == Verdict::Pending;
             feedback.verdict = Some(verdict);
         }
@@ -184,14 +227,17 @@ struct Preview {
 }
 
 impl Preview {
-    /// Computes the pools that would follow `pools`, and returns the routes of the proposed applications.
+    /// Computes the pools that would follow `pools`, and returns the routes of the proposed applications, with
+    /// the plan for finding their surroundings.
     ///
     /// # Errors
     /// With the first problem that the proposed applications would cause, and that does not exist already.
-    fn routes(self, roster: &Roster, pools: &Pools) -> Result<Vec<Route>, OfferProblem> {
+    fn routes(self, roster: &Roster, pools: &Pools) -> Result<(Vec<Route>, Plan), OfferProblem> {
         let is_proposed = |name: &_| self.apps.iter().any(|app| app.name == *name);
         let mut next_roster = roster.clone();
-        let Some(at) = roster.members.iter().position(|member| member.id == self.node) else { return Ok(Vec::new()) };
+        let Some(at) = roster.members.iter().position(|member| member.id == self.node) else {
+            return Ok((Vec::new(), Plan::default()));
+        };
 
         let mut offer = roster.members[at].offer.as_deref().cloned().unwrap_or_default();
         offer.apps.retain(|(app, _)| !is_proposed(&app.name));
@@ -216,6 +262,16 @@ impl Preview {
         let name = roster.members[at].name.as_ref();
         let is_own =
             |route: &Route| is_proposed(&route.pool.app) && name.is_some_and(|name| route.nodes.contains(name));
-        Ok(next.routes.into_iter().filter(is_own).collect())
+        let (granted, others): (Vec<Route>, Vec<Route>) = next.routes.into_iter().partition(is_own);
+
+        // A backend learns only about the hosts that it may serve. So the list would be incomplete after a refusal.
+        let is_refused = next.refused.iter().any(|refused| refused.node == self.node && is_proposed(&refused.app));
+        let knows_all_routes = !is_refused && !pools.is_provisional;
+        let member = &roster.members[at];
+        let plan = Plan {
+            routes: if knows_all_routes { surroundings::remote_routes(member, &granted, &others) } else { None },
+            requests: surroundings::page_requests(member, &self.apps, &granted, pools),
+        };
+        Ok((granted, plan))
     }
 }

@@ -1,0 +1,182 @@
+//! Finds the [`Surroundings`] of a dry run: the other routes in its domains, and the pages that work on other machines.
+//!
+//! The backend that asks is not trusted. It learns only about the routes that it may serve, and all work has limits.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use scrimp_health::smoke::{Destination, request_page};
+use scrimp_model::app::{App, AppState, Transport};
+use scrimp_model::member::Member;
+use scrimp_model::name::{AppName, DomainPattern, HTTP_PORT, HTTPS_PORT, Port};
+use scrimp_model::path::RequestPath;
+use scrimp_model::pool::{Endpoint, Pools, Route};
+use scrimp_model::rollout::{RemoteRoute, Surroundings, WorkingPage};
+use scrimp_model::smoke::{Page, PageResult, SmokeTest};
+use scrimp_tunnel::Tunnels;
+use tokio::task::JoinSet;
+
+/// Maximum number of hosts for which a dry run gets the other routes.
+const HOSTS_MAX: usize = 128;
+
+/// Maximum number of routes in a reply. More would rarely fit into a datagram.
+const ROUTES_MAX: usize = 64;
+
+/// Maximum number of pages that one dry run looks up on other machines.
+const PAGES_MAX: usize = 16;
+
+/// Delay before a page is requested. A new query cancels the requests of the last one, so this limits their rate.
+const PAGE_DELAY: Duration = Duration::from_millis(500);
+
+/// Timeout for a page. The backend waits 10 s for the verdict.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The part of the surroundings that the pools show, and the requests that find the rest.
+#[derive(Default)]
+pub(super) struct Plan {
+    pub(super) routes: Option<Vec<RemoteRoute>>,
+    pub(super) requests: Vec<PageRequest>,
+}
+
+impl Plan {
+    /// Sends the requests in the background.
+    pub(super) fn start(self, tunnels: &Arc<Tunnels>) -> Search {
+        let requests = self.requests.into_iter().map(|request| request.send(Arc::clone(tunnels))).collect();
+        Search { found: Surroundings { routes: self.routes, working_pages: Vec::new() }, requests }
+    }
+}
+
+/// A [`Plan`] that has started. Dropping it cancels its requests.
+pub(super) struct Search {
+    found: Surroundings,
+    requests: JoinSet<Option<WorkingPage>>,
+}
+
+impl Search {
+    /// Returns the surroundings, or `None` while a request is open.
+    pub(super) fn result(&mut self) -> Option<Surroundings> {
+        while let Some(finished) = self.requests.try_join_next() {
+            self.found.working_pages.extend(finished.ok().flatten());
+        }
+        self.requests.is_empty().then(|| self.found.clone())
+    }
+}
+
+/// The request for one page of a proposed application, to a backend that serves its route now.
+pub(super) struct PageRequest {
+    app: AppName,
+    /// The position of the page in the proposed smoke test.
+    index: usize,
+    test: SmokeTest,
+    page: Page,
+    address: SocketAddr,
+    endpoint: Endpoint,
+}
+
+impl PageRequest {
+    /// Requests the page. Returns `None` if it does not work.
+    async fn send(self, tunnels: Arc<Tunnels>) -> Option<WorkingPage> {
+        tokio::time::sleep(PAGE_DELAY).await;
+
+        let destination = Destination::Backend(self.address, &self.endpoint, &tunnels);
+        match request_page(&self.test, &self.page, destination, PAGE_TIMEOUT).await {
+            PageResult::Status(status @ ..400, _) => Some(WorkingPage { app: self.app, index: self.index, status }),
+            _ => None,
+        }
+    }
+}
+
+/// Lists the HTTP routes in `others` that can match a host of the routes that `member` is `granted`. Returns `None` if
+/// there are too many.
+pub(super) fn remote_routes(member: &Member, granted: &[Route], others: &[Route]) -> Option<Vec<RemoteRoute>> {
+    let is_http = |route: &&Route| route.transport == Transport::Http;
+    let hosts: BTreeSet<_> = granted.iter().filter(is_http).map(|route| (entrance(route), &route.domain)).collect();
+    if hosts.is_empty() || hosts.len() > HOSTS_MAX {
+        return None;
+    }
+
+    // The backend knows better which of its own routes the deploy keeps.
+    let is_remote =
+        |route: &&Route| route.nodes.is_empty() || route.nodes.iter().any(|name| Some(name) != member.name.as_ref());
+    let shares_host = |route: &&Route| {
+        hosts.iter().any(|(port, domain)| *port == entrance(route) && overlap(domain.as_ref(), route.domain.as_ref()))
+    };
+
+    let mut routes = BTreeSet::new();
+    for route in others.iter().filter(is_http).filter(is_remote).filter(shares_host) {
+        routes.insert(RemoteRoute { listen: entrance(route), domain: route.domain.clone(), path: route.path.clone() });
+        if routes.len() > ROUTES_MAX {
+            return None;
+        }
+    }
+    Some(routes.into_iter().collect())
+}
+
+/// Returns the listen port of a route, with 80 in place of 443. A smoke test does not distinguish the two.
+fn entrance(route: &Route) -> Port {
+    if route.listen == HTTPS_PORT { HTTP_PORT } else { route.listen }
+}
+
+/// Whether some host matches both domains. `None` matches any host.
+fn overlap(one: Option<&DomainPattern>, other: Option<&DomainPattern>) -> bool {
+    one.zip(other).is_none_or(|(one, other)| one.covers(other) || other.covers(one))
+}
+
+/// Lists the requests for the pages of those proposed `apps` that `member` does not offer as ready. For the others, it
+/// can ask its own old version.
+pub(super) fn page_requests(member: &Member, apps: &[App], granted: &[Route], pools: &Pools) -> Vec<PageRequest> {
+    let is_ready = |app: &App| {
+        let mut offered = member.offer.iter().flat_map(|offer| &offer.apps);
+        offered.any(|(old, state)| old.name == app.name && *state == AppState::Ready)
+    };
+    let pages = apps.iter().filter(|app| !is_ready(app)).flat_map(|app| {
+        let pages = app.smoke_test().map(|test| test.pages).unwrap_or_default();
+        pages.into_iter().enumerate().map(move |(index, page)| (app, index, page))
+    });
+
+    let request = |(app, index, page): (&App, usize, Page)| {
+        let route = route_of_page(app, &page, granted)?;
+        let (address, endpoint) = other_backend(member, route, pools)?;
+
+        // The other machine's own settings say how to speak to it, and whether it allows smoke tests at all.
+        let mut test = endpoint.smoke_test.as_deref()?.clone();
+        test.host = app.probe_host();
+        let page = Page { target: test.target(&page.path)?, ..page };
+        Some(PageRequest { app: app.name.clone(), index, test, page, address, endpoint: endpoint.clone() })
+    };
+    pages.take(PAGES_MAX).filter_map(request).collect()
+}
+
+/// Returns the route in `granted` that serves `page` at the main domain of `app`.
+fn route_of_page<'a>(app: &App, page: &Page, granted: &'a [Route]) -> Option<&'a Route> {
+    let host = app.probe_host().map(|host| host.parse::<DomainPattern>()).transpose().ok()?;
+    let path = RequestPath::read(page.path.as_str());
+
+    let serves_page = |route: &&Route| {
+        let has_host = match (&route.domain, &host) {
+            (Some(domain), Some(host)) => domain.covers(host),
+            (domain, host) => domain.is_none() && host.is_none(),
+        };
+        has_host && route.pool.app == app.name && route.listen == app.listen && route.path.covers(path.resolved())
+    };
+    granted.iter().filter(serves_page).max_by_key(|route| route.path.as_str().len())
+}
+
+/// Returns a healthy backend that serves `route` in `pools`, on another machine than `member`.
+fn other_backend<'a>(member: &Member, route: &Route, pools: &'a Pools) -> Option<(SocketAddr, &'a Endpoint)> {
+    let is_same = |other: &&Route| {
+        (other.listen, other.transport, &other.domain, &other.path)
+            == (route.listen, route.transport, &route.domain, &route.path)
+    };
+    let pool = &pools.routes.iter().find(is_same)?.pool;
+    if pool.is_last_resort {
+        return None;
+    }
+
+    pool.backends.iter().find_map(|backend| {
+        let endpoint = pools.endpoints.get(&(pool.app.clone(), backend.address))?;
+        (endpoint.node != member.id).then_some((backend.address, endpoint))
+    })
+}
