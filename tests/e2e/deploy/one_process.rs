@@ -11,8 +11,7 @@ use std::{fs, thread};
 use rustix::process::{Pid, Signal, kill_process};
 use support::application::Application;
 use support::node::{Cluster, Node, http_get, run, scrimp};
-use support::origin::Origin;
-use support::{PATIENCE, Running, eventually, free_port, require, short_or_full};
+use support::{Origin, PATIENCE, Running, eventually, free_port, require, short_or_full};
 
 /// The keys of an `[[app]]` that make it a database.
 const DATABASE: &str = "port = 'auto'\nprotocol = 'tcp'\ninternal = true\n";
