@@ -22,8 +22,12 @@ fn refuse_broken_releases(site: &Site, framework: Framework, keys: &str, timeout
     let [machine] = shop(site, [framework], keys);
     machine.install("r2", "500");
     machine.node.expect("restart", 1, &["nothing has changed", "smoke test of web: GET / returns 500", "new program"]);
+    let mut requests = machine.requests();
+    assert!(requests.iter().all(|request| request.ends_with(SMOKE_TEST)), "{requests:?}");
+    // The site's two domains are tested in parallel, and the first failure ends the test of the other one.
+    requests.retain(|request| request.contains(HOST));
     let asked = ["r1", "r2", "r2", "r1"].map(|release| format!("{release} GET / {HOST} {SMOKE_TEST}"));
-    assert_eq!(machine.requests(), asked);
+    assert!(requests.len() >= 2 && asked.starts_with(&requests), "{requests:?}");
     machine.install("r3", "hang");
     machine.node.expect("restart", 1, &[&format!("GET / gets no response within {timeout}")]);
     assert_serves(site, "r1");
