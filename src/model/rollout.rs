@@ -71,6 +71,8 @@ pub struct Surroundings {
     pub routes: Option<Vec<RemoteRoute>>,
     /// The pages that work on another machine, for the applications that the backend does not offer as ready.
     pub working_pages: Vec<WorkingPage>,
+    /// The applications whose routes the balancer does not know yet. Their deploy cannot be the repair of an outage.
+    pub new_apps: Vec<AppName>,
 }
 
 impl Surroundings {
@@ -79,6 +81,7 @@ impl Surroundings {
     pub fn merge(mut self, other: Self) -> Self {
         self.routes = self.routes.zip(other.routes).map(|(own, others)| [own, others].concat());
         self.working_pages.extend(other.working_pages);
+        self.new_apps.retain(|app| other.new_apps.contains(app));
         self
     }
 }

@@ -59,16 +59,17 @@ pub(super) struct Deployment {
     limit: Duration,
     /// The smoke test, with the results of the old site. `None` until the step `DryRun`.
     smoke: Option<Arc<SmokeRun>>,
-    /// The applications that counted as deleted before the deploy.
-    deleted_before: Vec<AppName>,
+    /// The applications that count as deleted after a rollback: those that did before the deploy, and those that no
+    /// balancer knew. Another application that the deploy adds may be the repair of an outage, which then continues.
+    deleted_by_rollback: Vec<AppName>,
 }
 
 impl Deployment {
-    fn open(name: &SiteName, limit: Duration, deleted_before: Vec<AppName>) -> Result<Self, String> {
+    fn open(name: &SiteName, limit: Duration, deleted_by_rollback: Vec<AppName>) -> Result<Self, String> {
         let site = SiteFile::read(name, SiteFile::candidate_path(name))?;
         let file = scrimp_sys::paths::open(&site.path).map_err(|error| error.to_string())?;
 
-        let deployment = Self { site, file: Arc::new(file), limit, smoke: None, deleted_before };
+        let deployment = Self { site, file: Arc::new(file), limit, smoke: None, deleted_by_rollback };
         if deployment.is_abandoned() {
             return Err(INTERRUPTED.into());
         }
@@ -302,13 +303,11 @@ impl Backend {
         }
         let config = self.node.config.clone();
 
-        // A rollback does not announce the applications that the candidate has added as deleted, unless they were so
-        // before. The deploy may have been the repair of an outage, which then continues.
         let apps_before = self.offering.apps();
         if step == DeployStep::Finish {
             self.offering.announce_deletions(&apps_before, &config.apps).await;
         } else if let Some(deployment) = deployment {
-            self.offering.restore_deletions(deployment.deleted_before).await;
+            self.offering.restore_deletions(deployment.deleted_by_rollback).await;
         }
         self.wait_for_programs(site).await?;
 

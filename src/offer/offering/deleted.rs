@@ -3,6 +3,7 @@
 //! The list is part of the offer. It survives restarts, because a balancer may be down for days and then return with
 //! its saved routes. An application leaves the list when the node has it again.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use scrimp_config::AppConfig;
@@ -44,7 +45,7 @@ impl Offering {
         self.apps.get().deleted
     }
 
-    /// Returns to an earlier list of deleted applications, when a deploy is rolled back.
+    /// Replaces the list of deleted applications, when a deploy is rolled back.
     pub async fn restore_deletions(&self, deleted: Vec<AppName>) {
         if self.set_deleted(deleted) {
             self.publish().await;
@@ -71,20 +72,18 @@ impl Offering {
     /// list has changed.
     pub(super) fn update_deleted(&self, old: &[AppConfig], new: &[AppConfig]) -> bool {
         let mut deleted = self.deletions();
-        for AppConfig { app, .. } in old {
-            if !deleted.contains(&app.name) {
-                deleted.push(app.name.clone());
-            }
-        }
+        deleted.extend(old.iter().map(|config| config.app.name.clone()));
         deleted.retain(|name| new.iter().all(|config| config.app.name != *name));
-
-        // Forget the oldest deletions first, which the balancers have most likely seen.
-        deleted.drain(..deleted.len().saturating_sub(DELETED_MAX));
         self.set_deleted(deleted)
     }
 
     /// Replaces and saves the list of deleted applications. Returns whether it has changed.
-    fn set_deleted(&self, deleted: Vec<AppName>) -> bool {
+    fn set_deleted(&self, mut deleted: Vec<AppName>) -> bool {
+        let mut seen = HashSet::new();
+        deleted.retain(|name| seen.insert(name.clone()));
+
+        // Forget the oldest deletions first, which the balancers have most likely seen.
+        deleted.drain(..deleted.len().saturating_sub(DELETED_MAX));
         if deleted == self.deletions() {
             return false;
         }

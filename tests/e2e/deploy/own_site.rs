@@ -256,6 +256,12 @@ fn deleted_site_is_no_outage_on_any_balancer() {
     }
     let alerts = wait_for_alert(&webhook, "lost.test");
     assert!(!alerts.contains("shop") && !alerts.contains("docs"), "{alerts}");
+
+    // A repair that fails does not end that outage.
+    let repair = release("v3", &format!("{}{failing}", app("lost", origin.port(), "")));
+    machine.expect(&format!("deploy shop {repair}"), 1);
+    lb.wait_in_use();
+    assert_eq!(["shop", "lost"].map(|name| status(addresses[0], name)), [404, 503]);
 }
 
 #[test]

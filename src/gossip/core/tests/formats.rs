@@ -112,6 +112,7 @@ fn feedback() -> OfferFeedback {
                 path: parse("/docs"),
             }]),
             working_pages: vec![WorkingPage { app: parse("shop"), index: 1, status: 200 }],
+            new_apps: vec![parse("blog")],
         }),
         warnings: vec![
             OfferWarning::UntestedPort(parse("a")),

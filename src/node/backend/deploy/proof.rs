@@ -14,7 +14,7 @@ use super::{Backend, Deployment};
 impl Backend {
     /// Asks the balancers whether they would serve the new site file, and records how the old site works. This comes before
     /// the migration, which could break the old version, and cannot be undone.
-    pub(super) async fn dry_run(&mut self, deployment: Deployment) -> Result<String, String> {
+    pub(super) async fn dry_run(&mut self, mut deployment: Deployment) -> Result<String, String> {
         let site = &deployment.site.name;
         let limit = deployment.limit;
         let mut new = self.read_site(&deployment.site)?;
@@ -38,6 +38,9 @@ impl Backend {
             let tested = of_site(&new_apps, site).map(|app| app.app.clone()).filter(is_tested).collect();
             self.supervise(offering.survey(tested)).await?
         };
+
+        let is_added = |name: &&AppName| old_apps.iter().all(|old| old.app.name != **name);
+        deployment.deleted_by_rollback.extend(survey.surroundings.new_apps.iter().filter(is_added).cloned());
 
         let record_faults = async {
             if has_changes {

@@ -270,6 +270,7 @@ impl Preview {
         let member = &roster.members[at];
         let plan = Plan {
             routes: if knows_all_routes { surroundings::remote_routes(member, &granted, &others) } else { None },
+            new_apps: if knows_all_routes { surroundings::new_apps(&granted, pools) } else { Vec::new() },
             requests: surroundings::page_requests(member, &self.apps, &granted, pools),
         };
         Ok((granted, plan))

@@ -2,7 +2,7 @@
 //!
 //! The backend that asks is not trusted. It learns only about the routes that it may serve, and all work has limits.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use scrimp_health::smoke::{Destination, request_page};
 use scrimp_model::app::{App, AppState, Transport};
 use scrimp_model::member::Member;
-use scrimp_model::name::{AppName, DomainPattern, HTTP_PORT, HTTPS_PORT, Port};
+use scrimp_model::name::{AppName, DomainPattern, HTTP_PORT, HTTPS_PORT, PathPrefix, Port};
 use scrimp_model::path::RequestPath;
 use scrimp_model::pool::{Endpoint, Pools, Route};
 use scrimp_model::rollout::{RemoteRoute, Surroundings, WorkingPage};
@@ -37,6 +37,7 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct Plan {
     pub(super) routes: Option<Vec<RemoteRoute>>,
+    pub(super) new_apps: Vec<AppName>,
     pub(super) requests: Vec<PageRequest>,
 }
 
@@ -44,7 +45,8 @@ impl Plan {
     /// Sends the requests in the background.
     pub(super) fn start(self, tunnels: &Arc<Tunnels>) -> Search {
         let requests = self.requests.into_iter().map(|request| request.send(Arc::clone(tunnels))).collect();
-        Search { found: Surroundings { routes: self.routes, working_pages: Vec::new() }, requests }
+        let found = Surroundings { routes: self.routes, working_pages: Vec::new(), new_apps: self.new_apps };
+        Search { found, requests }
     }
 }
 
@@ -114,6 +116,25 @@ pub(super) fn remote_routes(member: &Member, granted: &[Route], others: &[Route]
     Some(routes.into_iter().collect())
 }
 
+/// Lists the applications of the `granted` routes of which `pools` has neither the name nor any route.
+pub(super) fn new_apps(granted: &[Route], pools: &Pools) -> Vec<AppName> {
+    let known_apps: HashSet<_> = pools.routes.iter().map(|route| &route.pool.app).collect();
+    let known_places: HashSet<_> = pools.routes.iter().map(place).collect();
+
+    let mut apps: BTreeSet<_> = granted.iter().map(|route| &route.pool.app).collect();
+    for route in granted {
+        if known_apps.contains(&route.pool.app) || known_places.contains(&place(route)) {
+            apps.remove(&route.pool.app);
+        }
+    }
+    apps.into_iter().cloned().collect()
+}
+
+/// Returns all that selects a route for a client.
+fn place(route: &Route) -> (Port, Transport, &Option<DomainPattern>, &PathPrefix) {
+    (route.listen, route.transport, &route.domain, &route.path)
+}
+
 /// Returns the listen port of a route, with 80 in place of 443. A smoke test does not distinguish the two.
 fn entrance(route: &Route) -> Port {
     if route.listen == HTTPS_PORT { HTTP_PORT } else { route.listen }
@@ -166,11 +187,7 @@ fn route_of_page<'a>(app: &App, page: &Page, granted: &'a [Route]) -> Option<&'a
 
 /// Returns a healthy backend that serves `route` in `pools`, on another machine than `member`.
 fn other_backend<'a>(member: &Member, route: &Route, pools: &'a Pools) -> Option<(SocketAddr, &'a Endpoint)> {
-    let is_same = |other: &&Route| {
-        (other.listen, other.transport, &other.domain, &other.path)
-            == (route.listen, route.transport, &route.domain, &route.path)
-    };
-    let pool = &pools.routes.iter().find(is_same)?.pool;
+    let pool = &pools.routes.iter().find(|other| place(other) == place(route))?.pool;
     if pool.is_last_resort {
         return None;
     }
