@@ -282,6 +282,7 @@ fn pool_key(route: &Route) -> PoolKey {
     let Pool {
         app: _,
         site: _,
+        owner: _,
         settings,
         rules: _,
         backends: _,

@@ -36,6 +36,7 @@ use crate::member::NodeId;
 use crate::name::{AppName, Hostname, NodeName, Weight};
 use crate::pass::{Pass, PassDigest};
 use crate::pool::EndpointKey;
+use crate::share::Owner;
 use crate::tunnel::TunnelTarget;
 
 /// Interval between the connection attempts of queued requests while a backend refuses connections.
@@ -357,6 +358,12 @@ pub struct Backend {
     pub node: NodeId,
     /// The node's name.
     pub node_name: NodeName,
+    /// The credential with which the node has offered the application. `None` for a backend from service discovery.
+    #[serde(skip)]
+    pub pass: Option<Arc<Pass>>,
+    /// The share that is charged for what the balancer keeps or spends for this backend.
+    #[serde(skip)]
+    pub owner: Owner,
     /// The address to which the balancer connects.
     pub address: SocketAddr,
     /// The application behind the tunnel, if `address` is only a loopback alias that leads into the tunnel. `None` if
@@ -457,6 +464,7 @@ impl PartialEq for Backend {
             && (&self.app, self.has_domains, self.limits, self.tenths, self.priority)
                 == (&other.app, other.has_domains, other.limits, other.tenths, other.priority)
             && (&self.tunnel, self.cookie, self.is_far) == (&other.tunnel, other.cookie, other.is_far)
+            && (&self.pass, self.owner) == (&other.pass, other.owner)
             && Arc::ptr_eq(&self.load, &other.load)
     }
 }

@@ -189,6 +189,8 @@ pub(crate) mod tests {
             app: "web".parse().unwrap(),
             node: NodeId(u64::from(last_octet)),
             node_name: format!("n{last_octet}").parse().unwrap(),
+            pass: None,
+            owner: crate::share::Owner::default(),
             address: SocketAddr::from(([127, 0, 0, last_octet], 80)),
             protocol: Protocol::Http,
             domain: None,

@@ -13,7 +13,7 @@
 //! - [`alert`]: the record of alerts that balancers share.
 //! - [`proxy_settings`]: the settings of the built-in proxy.
 //! - [`ready_path`]: the HTTP response with which a balancer reports whether it is ready.
-//! - [`fair_table`]: shares a limit between clients or nodes.
+//! - [`share`] and [`fair_table`]: share a limit between the keys and sites of backends, or between clients.
 //! - [`wire`] and [`version`]: extensible wire formats, and the error messages for a mismatch of versions.
 //! - [`redact`]: hides the secrets in a URL before it is logged or displayed.
 //!
@@ -62,6 +62,7 @@ pub mod proxy_settings;
 pub mod ready_path;
 pub mod redact;
 pub mod rollout;
+pub mod share;
 pub mod shared_settings;
 pub mod smoke;
 #[cfg(any(test, feature = "testing"))]

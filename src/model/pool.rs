@@ -122,6 +122,7 @@ use crate::outlier::Findings;
 use crate::pass::{Pass, PassDigest};
 use crate::path::RequestPath;
 use crate::ready_path::Identity;
+use crate::share::Owner;
 use crate::tunnel::{INTERNAL_LISTEN, LocalApps, is_internal};
 
 /// The settings in `[lb]` that decide how offers become pools. A reload replaces them as a whole.
@@ -243,6 +244,9 @@ pub struct Pool {
     /// domains. It distinguishes applications that have the same name but belong to different sites: see
     /// [`Pool::scope`].
     pub site: Option<DomainPattern>,
+    /// The share that is charged for a request before it has a backend. If several keys offer the route, one of them
+    /// stands for all, and stays the same while they do.
+    pub owner: Owner,
     /// The settings that hold for the whole pool, before a backend is chosen: see [`AppSettings::of_pool`].
     pub settings: Arc<AppSettings>,
     /// The merged table of the settings that can differ by path, plus the settings `canonical` and `strip-path`. `None`

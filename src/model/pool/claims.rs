@@ -17,6 +17,7 @@ use crate::balance::Balancer;
 use crate::distance;
 use crate::member::{Member, MemberState, NodeId, Roster};
 use crate::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
+use crate::share::KeyOwner;
 
 /// How long an HTTP route stays without any member that offers it.
 const ROUTE_KEPT: Duration = Duration::from_secs(60);
@@ -59,6 +60,9 @@ pub(super) struct Claim {
     /// The alphabetically first domain of the application, among the nodes whose credentials are limited to certain
     /// domains. It tells apart applications of different sites that have the same name.
     pub(super) first_domain: Option<DomainPattern>,
+    /// The smallest of the keys that claim the route: see [`Pool::owner`]. `None` if service discovery has found no
+    /// backend.
+    pub(super) key: Option<KeyOwner>,
     /// Since when all backends of the route have been drained by the user: see [`Pool::drained_since`].
     drained_since: Option<Instant>,
 }
@@ -534,6 +538,7 @@ impl<'a> RouteBuilder<'a> {
         let claim = Claim {
             offered: vec![Arc::clone(&route.pool.settings)],
             first_domain: route.pool.site.clone(),
+            key: Some(route.pool.owner.key),
             drained_since: route.pool.drained_since.or(Some(self.now)),
             ..Claim::default()
         };
@@ -558,6 +563,7 @@ impl<'a> RouteBuilder<'a> {
         let claim = Claim {
             offered: vec![Arc::clone(&route.pool.settings)],
             first_domain: route.pool.site.clone(),
+            key: Some(route.pool.owner.key),
             drained_since,
             ..Claim::default()
         };
@@ -646,10 +652,12 @@ impl<'a> RouteBuilder<'a> {
         let ejection = self.distribute(&app, &mut serving, policy, is_last_resort);
         let backends: Vec<Arc<Backend>> = serving.into_iter().map(|ready| ready.backend).collect();
         let site = if claim.has_unlimited { None } else { claim.first_domain };
+        let owner = claim.key.unwrap_or(KeyOwner::BALANCER).site(&app);
 
         let is_same = |pool: &Pool| {
             *pool.settings == settings
                 && pool.site == site
+                && pool.owner == owner
                 && pool.rules == rules
                 && pool.is_last_resort == is_last_resort
                 && pool.drained_since == claim.drained_since
@@ -674,6 +682,7 @@ impl<'a> RouteBuilder<'a> {
                 Arc::new(Pool {
                     app,
                     site,
+                    owner,
                     settings: Arc::new(settings),
                     rules,
                     backends,

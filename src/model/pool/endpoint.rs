@@ -6,12 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use super::offers::OfferedApp;
 use super::paths::{Path, Way};
 use crate::Failure;
 use crate::app::{App, AppSettings, AppState, Protocol};
 use crate::backend::{AppLoad, BackendHealth, Condition, ConnectFailure, HealthReason, Load};
 use crate::member::{Member, NodeId};
 use crate::name::{AppName, DomainPattern, NodeName, Port};
+use crate::share::Owner;
 use crate::smoke::SmokeTest;
 use crate::tunnel::TunnelTarget;
 
@@ -35,6 +37,8 @@ pub struct Endpoint {
     pub node: NodeId,
     /// The node's name.
     pub node_name: NodeName,
+    /// The share that is charged for what the balancer keeps for this endpoint.
+    pub owner: Owner,
     /// The tunnel's destination, if the endpoint is reached through the tunnel. Its address is then a loopback alias.
     /// `None` if the balancer connects directly.
     pub tunnel: Option<Arc<TunnelTarget>>,
@@ -242,18 +246,17 @@ impl<'a> Endpoints<'a> {
         true
     }
 
-    /// Adds an endpoint that `member` offers. Returns its load counters, and since when it has had its current state. A
+    /// Adds an endpoint that a member offers. Returns its load counters, and since when it has had its current state. A
     /// restarted node can appear as two members with the same address: returns `None` if the healthier one was added
     /// before.
     pub(super) fn add(
         &mut self,
         way: &Way,
-        member: &Member,
-        node_name: &NodeName,
-        app: &App,
+        offered: OfferedApp<'_>,
         reason: HealthReason,
         app_state: AppState,
     ) -> Option<(Arc<Load>, Instant)> {
+        let OfferedApp { member, node_name, app, .. } = offered;
         let key = (app.name.clone(), way.address);
         let last = self.last.get(&key);
 
@@ -304,6 +307,7 @@ impl<'a> Endpoints<'a> {
         let endpoint = Endpoint {
             node: member.id,
             node_name: node_name.clone(),
+            owner: offered.owner(),
             tunnel: way.tunnel.clone(),
             path: way.path.clone(),
             protocol: app.protocol,
@@ -344,6 +348,7 @@ impl Endpoint {
         Self {
             node: NodeId(1),
             node_name,
+            owner: Owner::default(),
             tunnel: None,
             path: Path::Direct { fallback: None },
             protocol: Protocol::Http,

@@ -23,6 +23,7 @@ use crate::app::{PolicyName, Transport};
 use crate::balance::Balancer;
 use crate::member::Roster;
 use crate::name::{AppName, DomainPattern, NodeName};
+use crate::share::KeyOwner;
 
 /// How long a balancer keeps a saved route without hearing from the nodes that offered it. The routes of a node that is
 /// down are kept equally long.
@@ -160,8 +161,11 @@ pub(super) fn read_line(line: &str, start: Start, now: Instant) -> Option<Route>
     let end = if end == "-" { latest } else { read_time(end, start).filter(|end| *end > now)?.min(latest) };
     let nodes: BTreeSet<NodeName> = nodes.split(',').filter_map(|name| name.parse().ok()).take(NODES_MAX).collect();
 
+    let app: AppName = app.parse().ok()?;
+    let key = nodes.first().map_or(KeyOwner::BALANCER, |node| KeyOwner::named(node.as_str()));
     let pool = Pool {
-        app: app.parse().ok()?,
+        owner: key.site(&app),
+        app,
         site: if is_limited { domain.clone() } else { None },
         settings: Arc::default(),
         rules: None,

@@ -17,6 +17,7 @@ use crate::backend::{Backend, BackendHealth, ConnectFailure, FULL_SHARE, HealthR
 use crate::deploy::Takeover;
 use crate::member::{Member, MemberState, NodeId, Role, Roster};
 use crate::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
+use crate::share::{KeyOwner, Owner};
 
 /// The old and the new program of an application, while both run during `scrimp restart --watch`.
 #[derive(Debug, Clone)]
@@ -109,13 +110,21 @@ impl Source {
 
 /// One application of one member.
 #[derive(Clone, Copy)]
-struct OfferedApp<'a> {
-    member: &'a Member,
-    node_name: &'a NodeName,
-    app: &'a App,
+pub(super) struct OfferedApp<'a> {
+    pub(super) member: &'a Member,
+    pub(super) node_name: &'a NodeName,
+    pub(super) app: &'a App,
     /// The state that the member reports for the application.
     state: AppState,
     source: Source,
+}
+
+impl OfferedApp<'_> {
+    pub(super) fn owner(self) -> Owner {
+        // Whoever writes to a list of backends chooses their names, so these must not give shares of their own.
+        let key = if self.source.is_listed() { KeyOwner::BALANCER } else { KeyOwner::of(self.member) };
+        key.site(&self.app.name)
+    }
 }
 
 /// This balancer's judgement of an offered application.
@@ -342,10 +351,10 @@ impl OfferReader<'_> {
     /// requests: a healthier process of the same node has the same address (as after a restart), or the address may
     /// belong to someone else by now.
     fn add_endpoint(&mut self, offered: OfferedApp<'_>, way: &Way, health: Health) -> Option<ReadyBackend> {
-        let OfferedApp { member, node_name, app, source, .. } = offered;
+        let OfferedApp { member, app, source, .. } = offered;
 
         self.addresses.insert((member.id, app.name.clone(), app.port), way.address);
-        let (load, since) = self.endpoints.add(way, member, node_name, app, health.reason, health.state)?;
+        let (load, since) = self.endpoints.add(way, offered, health.reason, health.state)?;
         if health.is_unproved {
             return None;
         }
@@ -357,7 +366,7 @@ impl OfferReader<'_> {
             since,
             distance: member.distance,
             is_listed: source.is_listed(),
-            backend: Arc::new(Backend { priority, limits, ..backend(member, node_name, app, way, load) }),
+            backend: Arc::new(Backend { priority, limits, ..backend(offered, way, load) }),
         })
     }
 
@@ -372,6 +381,7 @@ impl OfferReader<'_> {
     ) {
         let OfferedApp { member, node_name, app, .. } = offered;
         let first_domain = if member.is_limited() { app.domains.iter().min() } else { None };
+        let key = offered.owner().key;
         let may_serve = match health.state {
             AppState::Ready | AppState::Busy | AppState::Finishing => true,
             AppState::Pausing | AppState::Closing => !self.can_hold && !app.is_internal(),
@@ -382,6 +392,7 @@ impl OfferReader<'_> {
             claim.has_unlimited |= !member.is_limited();
             claim.offered.push(Arc::clone(settings));
             claim.first_domain = claim.first_domain.iter().chain(first_domain).min().cloned();
+            claim.key = Some(claim.key.map_or(key, |other| other.min(key)));
 
             if health.reason.health() != BackendHealth::Down {
                 claim.nodes.push(member.id);
@@ -531,7 +542,8 @@ fn members(roster: &Roster) -> Vec<&Member> {
 
 /// Creates the `Backend` for an application, with neutral values for the caller to adjust: limits that are not divided
 /// among the balancers, priority 0, and a full share of the traffic.
-fn backend(member: &Member, node_name: &NodeName, app: &App, way: &Way, load: Arc<Load>) -> Backend {
+fn backend(offered: OfferedApp<'_>, way: &Way, load: Arc<Load>) -> Backend {
+    let OfferedApp { member, node_name, app, .. } = offered;
     let exact = |domain: &DomainPattern| match domain {
         DomainPattern::Exact(name) => Some(name.clone()),
         DomainPattern::Wildcard(_) => None,
@@ -543,6 +555,8 @@ fn backend(member: &Member, node_name: &NodeName, app: &App, way: &Way, load: Ar
         app: app.name.clone(),
         node: member.id,
         node_name: node_name.clone(),
+        pass: member.pass.clone(),
+        owner: offered.owner(),
         address: way.address,
         protocol: app.protocol,
         domain,

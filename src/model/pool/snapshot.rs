@@ -12,6 +12,7 @@ use crate::backend::Backend;
 use crate::balance::Balancer;
 use crate::name::{AppName, DomainPattern, PathPrefix, Port};
 use crate::ready_path::Identity;
+use crate::share::Owner;
 
 /// The routes that a balancer has decided on, with their pools. It leaves out runtime state such as load counters,
 /// timestamps and history.
@@ -127,6 +128,7 @@ impl SavedPool {
         let Pool {
             app,
             site,
+            owner: _,
             settings,
             rules,
             backends,
@@ -153,6 +155,7 @@ impl SavedPool {
         Pool {
             app,
             site,
+            owner: Owner::default(),
             settings,
             rules,
             backends,
