@@ -1,6 +1,11 @@
 //! The cached responses of all workers, and the requests that fetch new ones. `forward::cached` uses them.
+//!
+//! Each response belongs to the key and site of the backend that made it. When the cache is full, the largest owner
+//! loses a response (`fair_map`). When a key is removed, all its responses are purged (`source`).
 
+mod fair_map;
 pub(crate) mod policy;
+mod source;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -9,13 +14,15 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quick_cache::unsync::{self, DefaultLifecycle};
-use quick_cache::{OptionsBuilder, Weighter};
 use scrimp_model::backend::Backend;
 use scrimp_model::pool::{Origin, Pools, Validity};
+use scrimp_model::share::{Owner, keep_fairly};
+pub use source::Revocations;
+use source::Source;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::cache::fair_map::FairMap;
 use crate::cache::policy::{RequestHeader, Terms};
 use crate::http::head::OwnedHead;
 use crate::limit::memory::{Budget, SharedCharge};
@@ -35,25 +42,6 @@ const STALE_SOURCES_MAX: usize = 128;
 
 /// Bytes of memory that a cached response uses in addition to its key, head and body: its structs and its table entry.
 const OVERHEAD_BYTES: usize = 640;
-
-/// The share of the cache that is reserved for URLs with repeated requests. URLs that are requested only once cannot
-/// evict them.
-const PROTECTED_SHARE: f64 = 0.75;
-
-/// A backend from which cached responses came. All its responses point to this one value, so a single update marks them
-/// all as stale or purged.
-#[derive(Debug)]
-pub(crate) struct Source {
-    origin: Origin,
-    /// Whether the backend's cached responses are current, stale or purged. It only ever changes in that direction.
-    validity: Mutex<Validity>,
-}
-
-impl Source {
-    fn is(&self, validity: Validity) -> bool {
-        *self.validity.lock() == validity
-    }
-}
 
 /// A response without its body, which may be stored.
 #[derive(Debug)]
@@ -88,7 +76,7 @@ impl Cached {
     /// Whether the response may be served without contacting a backend. `limit` is the value of the key `cache`.
     pub(crate) fn is_fresh(&self, limit: Duration, now: Instant) -> bool {
         now - self.stored_at < self.response.terms.fresh_for(limit)
-            && self.response.source.as_ref().is_some_and(|source| source.is(Validity::Current))
+            && self.response.source.as_ref().is_some_and(|source| source.validity() == Validity::Current)
             && !self.is_outdated.load(Relaxed)
     }
 
@@ -98,7 +86,7 @@ impl Cached {
     }
 
     fn is_purged(&self) -> bool {
-        self.response.source.as_ref().is_none_or(|source| source.is(Validity::Purged))
+        self.response.source.as_ref().is_none_or(|source| source.validity() == Validity::Purged)
     }
 
     /// Whether the response matches a request with these headers, according to its `Vary`.
@@ -109,15 +97,6 @@ impl Cached {
 
 /// The cached responses for one URL, the newest first.
 type Variants = Vec<Arc<Cached>>;
-
-#[derive(Clone)]
-struct ByMemory;
-
-impl Weighter<Vec<u8>, Variants> for ByMemory {
-    fn weight(&self, _: &Vec<u8>, variants: &Variants) -> u64 {
-        variants.iter().map(|cached| cached.charge.bytes() as u64).sum()
-    }
-}
 
 /// Identifies a [`Fill`]. The order of the fields keeps the fills of one URL and variant together in a sorted map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -141,10 +120,11 @@ struct Pending {
 
 #[derive(Debug)]
 struct State {
-    entries: unsync::Cache<Vec<u8>, Variants, ByMemory, RandomState>,
+    /// The cached responses of each URL, weighed in bytes.
+    entries: FairMap<Arc<[u8]>, Variants>,
     /// The hashes of URLs that recently had an uncacheable response, each with the time until which its requests go
     /// straight to a backend: see [`PASS_TIME`].
-    passes: unsync::Cache<u64, Instant>,
+    passes: FairMap<u64, Instant>,
     fills: BTreeMap<FillId, Pending>,
     last_serial: u64,
     /// The backends from which cached responses came, the oldest first.
@@ -153,7 +133,7 @@ struct State {
 }
 
 impl State {
-    fn find(&self, key: &[u8], headers: &[RequestHeader<'_>]) -> Option<Arc<Cached>> {
+    fn find(&mut self, key: &[u8], headers: &[RequestHeader<'_>]) -> Option<Arc<Cached>> {
         self.entries.get(key)?.iter().find(|cached| cached.fits(headers) && !cached.is_purged()).cloned()
     }
 
@@ -162,11 +142,12 @@ impl State {
         let others =
             self.entries.peek(key).into_iter().flatten().filter(|cached| !cached.fits(headers) && !cached.is_purged());
         let variants: Variants = new.into_iter().chain(others.cloned()).take(VARIANTS_MAX).collect();
-        if variants.is_empty() {
-            self.entries.remove(key);
-        } else {
-            self.entries.insert(key.to_vec(), variants);
-        }
+        let Some(newest) = variants.first() else { return self.entries.remove(key) };
+
+        // If several keys serve a site, the one that has responded last pays for all variants of the URL.
+        let owner = newest.backend().owner;
+        let bytes = variants.iter().map(|cached| cached.charge.bytes()).sum();
+        self.entries.insert(key.into(), variants, owner, bytes);
     }
 }
 
@@ -186,24 +167,21 @@ pub(crate) struct Cache {
     state: Mutex<State>,
     hasher: RandomState,
     budget: Arc<Budget>,
+    revocations: Revocations,
 }
 
 impl Cache {
     /// Creates an empty cache with a capacity of `bytes`, but at most half of the memory budget.
-    pub(crate) fn new(budget: &Arc<Budget>, bytes: usize) -> Arc<Self> {
-        let options =
-            OptionsBuilder::new().weight_capacity(capacity(budget, bytes)).hot_allocation(PROTECTED_SHARE).build();
-        let options = options.expect("the capacity is set");
-
+    pub(crate) fn new(budget: &Arc<Budget>, bytes: usize, revocations: Revocations) -> Arc<Self> {
         let state = State {
-            entries: unsync::Cache::with_options(options, ByMemory, RandomState::new(), DefaultLifecycle::default()),
-            passes: unsync::Cache::new(PASSES_MAX),
+            entries: FairMap::new(capacity(budget, bytes)),
+            passes: FairMap::new(PASSES_MAX),
             fills: BTreeMap::new(),
             last_serial: 0,
             sources: Vec::new(),
             pools: Arc::default(),
         };
-        Arc::new(Self { state: Mutex::new(state), hasher: RandomState::new(), budget: Arc::clone(budget) })
+        Arc::new(Self { state: Mutex::new(state), hasher: RandomState::new(), budget: Arc::clone(budget), revocations })
     }
 
     /// Sets the size in bytes. It is at most half of the memory budget.
@@ -215,26 +193,18 @@ impl Cache {
     /// before requests use these pools.
     pub(crate) fn follow(&self, pools: &Arc<Pools>) {
         let state = &mut *self.state.lock();
-        let last = std::mem::replace(&mut state.pools, Arc::clone(pools));
+        state.pools = Arc::clone(pools);
 
-        let mut stale_sources = 0;
-        let mut has_purged = false;
-        for source in state.sources.iter().rev().filter_map(Weak::upgrade) {
-            let mut validity = source.validity.lock();
-            // Purge the responses of a machine that was removed from the cluster. Check the previous pools too, because
-            // the new ones no longer contain that machine.
-            *validity = validity.max(source.origin.validity(&last)).max(source.origin.validity(pools));
-
-            stale_sources += usize::from(*validity == Validity::Stale);
-            if *validity == Validity::Stale && stale_sources > STALE_SOURCES_MAX {
-                *validity = Validity::Purged;
-            }
-            has_purged |= *validity == Validity::Purged;
+        let sources: Vec<Arc<Source>> = state.sources.iter().filter_map(Weak::upgrade).collect();
+        for source in &sources {
+            source.degrade(source.origin.validity(pools));
         }
+        limit_stale_sources(&sources);
 
-        state.sources.retain(|source| source.upgrade().is_some_and(|source| !source.is(Validity::Purged)));
-        if has_purged {
-            state.entries.retain(|_, variants| !variants.iter().all(|cached| cached.is_purged()));
+        let valid = sources.iter().filter(|source| source.validity() != Validity::Purged);
+        state.sources = valid.map(Arc::downgrade).collect();
+        if state.sources.len() < sources.len() {
+            state.entries.remove_if(|variants| variants.iter().all(|cached| cached.is_purged()));
         }
     }
 
@@ -244,17 +214,17 @@ impl Cache {
         let mut state = self.state.lock();
         let origin = Origin::new(backend, &state.pools)?;
         let validity = origin.validity(&state.pools);
-        if validity == Validity::Purged {
+        if validity == Validity::Purged || self.revocations.covers(backend) {
             return None;
         }
 
         state.sources.retain(|source| source.strong_count() > 0);
         let mut sources = state.sources.iter().filter_map(Weak::upgrade);
-        if let Some(known) = sources.find(|source| source.is(validity) && source.origin.is_same(&origin)) {
+        if let Some(known) = sources.find(|source| source.origin.is_same(&origin) && source.validity() == validity) {
             return Some(known);
         }
 
-        let source = Arc::new(Source { origin, validity: Mutex::new(validity) });
+        let source = Arc::new(Source::new(origin, validity, self.revocations.clone()));
         state.sources.push(Arc::downgrade(&source));
         Some(source)
     }
@@ -265,9 +235,11 @@ impl Cache {
     }
 
     /// Decides the next step of a request after a cache miss. Only one request fetches a response. Concurrent requests
-    /// for it wait for that fetch if `may_wait` is set, and otherwise fetch it too.
+    /// for it wait for that fetch if `may_wait` is set, and otherwise fetch it too. `owner` is that of the
+    /// request's pool.
     pub(crate) fn take_turn(
         self: &Arc<Self>,
+        owner: Owner,
         key: &[u8],
         headers: &[RequestHeader<'_>],
         limit: Duration,
@@ -295,7 +267,7 @@ impl Cache {
         state.last_serial += 1;
         let id = fill_id(state.last_serial);
         state.fills.insert(id, Pending::default());
-        Turn::Fetch(Fill { cache: Arc::clone(self), id, key: key.to_vec(), limit })
+        Turn::Fetch(Fill { cache: Arc::clone(self), id, owner, key: key.to_vec(), limit })
     }
 
     /// Makes the cached responses for a URL stale, including those that are still being fetched.
@@ -314,8 +286,22 @@ impl Cache {
     }
 }
 
-fn capacity(budget: &Budget, bytes: usize) -> u64 {
-    bytes.min(budget.limit() / 2) as u64
+fn capacity(budget: &Budget, bytes: usize) -> usize {
+    bytes.min(budget.limit() / 2)
+}
+
+/// Purges the stale sources beyond [`STALE_SOURCES_MAX`]: the oldest ones of the owners that have the most. `sources`
+/// has the oldest first.
+fn limit_stale_sources(sources: &[Arc<Source>]) {
+    let stale: Vec<&Arc<Source>> = sources.iter().rev().filter(|source| source.validity() == Validity::Stale).collect();
+    let mut kept = stale.clone();
+    keep_fairly(&mut kept, STALE_SOURCES_MAX, |source| source.origin.backend.owner);
+
+    for source in stale {
+        if !kept.iter().any(|other| Arc::ptr_eq(other, source)) {
+            source.degrade(Validity::Purged);
+        }
+    }
 }
 
 /// Marks a request as the one that fetches a response for the cache, while other requests for the same response wait.
@@ -323,6 +309,7 @@ fn capacity(budget: &Budget, bytes: usize) -> u64 {
 pub(crate) struct Fill {
     cache: Arc<Cache>,
     id: FillId,
+    owner: Owner,
     key: Vec<u8>,
     /// The maximum time for which the response is fresh: the value of the key `cache`.
     limit: Duration,
@@ -348,8 +335,13 @@ impl Fill {
             state.replace(&self.key, headers, Some(Arc::clone(&cached)));
         }
 
+        // If the backend was removed during the fetch, the waiting requests must ask another one.
+        if self.cache.revocations.covers(cached.backend()) {
+            return cached;
+        }
+
         if cached.response.terms.fresh_for(self.limit).is_zero() {
-            state.passes.insert(self.id.url, now + PASS_TIME);
+            state.passes.insert(self.id.url, now + PASS_TIME, self.owner, 1);
         } else if let Some(pending) = state.fills.get(&self.id).filter(|pending| !pending.is_outdated) {
             pending.result.send_replace(Some(Arc::clone(&cached)));
             state.passes.remove(&self.id.url);
@@ -366,7 +358,7 @@ impl Fill {
     /// Ends this fetch without storing a response. The old cached response is kept, and each waiting request goes to a
     /// backend itself.
     pub(crate) fn pass(self) {
-        self.cache.state.lock().passes.insert(self.id.url, Instant::now() + PASS_TIME);
+        self.cache.state.lock().passes.insert(self.id.url, Instant::now() + PASS_TIME, self.owner, 1);
     }
 
     /// Notifies the waiting requests that no backend could respond.

@@ -57,6 +57,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
+pub use crate::cache::Revocations;
 #[cfg(feature = "testing")]
 pub use crate::io::proxy_protocol::check as check_proxy_protocol;
 use crate::limit::memory;
@@ -97,13 +98,14 @@ impl Proxy {
         managed: watch::Receiver<Arc<Managed>>,
         state: watch::Receiver<Arc<BalancerState>>,
         tunnels: Arc<Tunnels>,
+        revocations: Revocations,
         counters: Arc<ProxyCounters>,
     ) -> anyhow::Result<Self> {
         let worker_count = match config.workers {
             0 => available_parallelism().map_or(1, NonZeroUsize::get),
             count => count,
         };
-        let shared = Arc::new(Shared::new(config, worker_count, state, tunnels, counters)?);
+        let shared = Arc::new(Shared::new(config, worker_count, state, tunnels, revocations, counters)?);
 
         let (manager, output) = manager::Manager::new(Arc::clone(&shared), worker_count, pools, managed);
         let (queue, batches) = requests::queue();

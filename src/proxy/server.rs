@@ -526,8 +526,16 @@ mod tests {
         let config = Config { bind: vec![ip], workers: 1, hold: Duration::ZERO, ..Config::default() };
         let (_pools, source) = watch::channel(Arc::new(pools(listen)));
         let state = watch::channel(Arc::default()).1;
-        let proxy =
-            Proxy::start(config, source, Managed::none(), state, Arc::default(), Arc::clone(&counters)).unwrap();
+        let proxy = Proxy::start(
+            config,
+            source,
+            Managed::none(),
+            state,
+            Arc::default(),
+            crate::Revocations::none(),
+            Arc::clone(&counters),
+        )
+        .unwrap();
         let listeners = proxy.listeners();
         until("the port opens", || listeners.get().iter().any(|report| !report.addresses.is_empty())).await;
 

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cache::Cache;
+use crate::cache::{Cache, Revocations};
 use crate::limit::admission::Admission;
 use crate::limit::logins::Logins;
 use crate::limit::memory::{self, Budget};
@@ -78,6 +78,7 @@ impl Shared {
         worker_count: usize,
         state: watch::Receiver<Arc<BalancerState>>,
         tunnels: Arc<Tunnels>,
+        revocations: Revocations,
         counters: Arc<ProxyCounters>,
     ) -> anyhow::Result<Self> {
         let memory = memory::limit(&config.limits);
@@ -90,7 +91,7 @@ impl Shared {
             failures: FailureLog::default(),
             reconfigured: Notify::new(),
             admission: Arc::new(Admission::new(&config.limits, memory, worker_count)),
-            cache: Cache::new(&budget, config.limits.cache),
+            cache: Cache::new(&budget, config.limits.cache, revocations),
             memory: budget,
             rates: Rates::new(Instant::now().into()),
             logins: Logins::new()?,

@@ -151,7 +151,8 @@ impl TestProxy {
         let proxy = {
             let _inside = control.enter();
             let state = watch::channel(Arc::default()).1;
-            Proxy::start(config, source, managed_rx, state, Arc::default(), Arc::clone(&counters)).unwrap()
+            let revocations = scrimp_proxy::Revocations::none();
+            Proxy::start(config, source, managed_rx, state, Arc::default(), revocations, Arc::clone(&counters)).unwrap()
         };
         thread::spawn(move || runtime.block_on(stopped));
 

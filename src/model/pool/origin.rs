@@ -44,10 +44,11 @@ impl Origin {
         (!origin.is_watched(pools)).then_some(origin)
     }
 
-    /// Whether both origins are the same backend, with the same settings.
+    /// Whether both origins are the same backend, with the same key and settings.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.backend.load, &other.backend.load) && self.backend.settings == other.backend.settings
+        let Backend { load, pass, settings, .. } = &*self.backend;
+        Arc::ptr_eq(load, &other.backend.load) && *pass == other.backend.pass && *settings == other.backend.settings
     }
 
     /// Returns whether the backend's cached responses are still valid, given its current state in `pools`. The caller
@@ -55,10 +56,7 @@ impl Origin {
     #[must_use]
     pub fn validity(&self, pools: &Pools) -> Validity {
         let Backend { node, node_name, settings, load, .. } = &*self.backend;
-        let of_machine = pools.endpoints.values().filter(|endpoint| endpoint.node_name == *node_name);
-        let is_removed =
-            of_machine.map(|endpoint| &endpoint.load).chain([load]).any(|load| load.revoked.is_cancelled());
-        if is_removed {
+        if load.revoked.is_cancelled() {
             return Validity::Purged;
         }
 

@@ -11,7 +11,7 @@ use scrimp_model::Failure;
 use scrimp_model::certificate::Managed;
 use scrimp_model::pool::Pools;
 use scrimp_offer::DRAIN_TIMEOUT;
-use scrimp_proxy::Proxy;
+use scrimp_proxy::{Proxy, Revocations};
 use scrimp_report::balancers::BalancerState;
 use scrimp_report::{GenerateCounters, GenerateReport, ProxyCounters};
 use scrimp_seed::KnownMembers;
@@ -116,8 +116,12 @@ impl Output {
             Self::Proxy => {
                 let settings = node.config.lb.proxy.clone();
                 let tunnels = Arc::clone(&node.gossip.tunnels);
+                let revocations = Revocations {
+                    removals: node.gossip.removals.subscribe(),
+                    credentials: node.gossip.credentials.subscribe(),
+                };
                 let counters = Arc::<ProxyCounters>::default();
-                let proxy = Proxy::start(settings, pools, managed, state, tunnels, Arc::clone(&counters))?;
+                let proxy = Proxy::start(settings, pools, managed, state, tunnels, revocations, Arc::clone(&counters))?;
 
                 serving.send_replace(Serving::Proxy { counters: Arc::clone(&counters), listeners: proxy.listeners() });
                 sources.listeners = Some(proxy.listeners());

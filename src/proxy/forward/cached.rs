@@ -162,7 +162,7 @@ async fn miss<S: Server>(
     let mut may_wait = !limit.is_zero();
 
     let (cached, result) = loop {
-        let mut fetched = match cache.take_turn(key, &headers, limit, may_wait) {
+        let mut fetched = match cache.take_turn(pool.owner, key, &headers, limit, may_wait) {
             Turn::Hit(cached) => break (cached, CacheResult::Hit),
             Turn::Wait(fetched) => fetched,
             Turn::Fetch(fill) => {

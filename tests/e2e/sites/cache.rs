@@ -1,6 +1,7 @@
 //! The key `cache`, with real nodes and an application whose responses the test chooses.
 
 mod load;
+mod shares;
 mod users;
 
 use std::fs;
