@@ -126,7 +126,9 @@ pub fn append(path: &Path, mode: u32) -> io::Result<File> {
     }
 }
 
-fn is_descriptor(path: &Path) -> bool {
+/// Returns whether `path` refers to one of this process's own file descriptors, as `/dev/stdin` does.
+#[must_use]
+pub fn is_descriptor(path: &Path) -> bool {
     DESCRIPTORS.iter().any(|start| path.starts_with(start))
 }
 

@@ -10,6 +10,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use scrimp_config::SiteFile;
 use scrimp_model::name::SiteName;
 use scrimp_supervisor::process::{VARIABLES_BYTES_MAX, parse_variables};
+use scrimp_sys::paths::is_descriptor;
 use scrimp_sys::permissions::{Untrusted, changeable_part, is_writable_by_others};
 
 /// Returns the release's directory without links, and its `scrimp.toml`.
@@ -57,7 +58,11 @@ pub(super) fn flush(directory: &Path) -> io::Result<()> {
 pub(super) fn read_variables(path: &Path) -> anyhow::Result<String> {
     let failed = || format!("--variables: cannot read {}", path.display());
     let is_input = path == Path::new("-");
-    if !is_input && path.is_file() {
+
+    // Check the path whatever is there now. Another user could pass a check of its type with a named pipe, and then
+    // write to that or replace it.
+    let is_callers_own = is_input || is_descriptor(path) || path == Path::new("/dev/null");
+    if !is_callers_own {
         check_protected(path).context("--variables")?;
     }
 
