@@ -13,6 +13,9 @@ use scrimp_supervisor::process::{VARIABLES_BYTES_MAX, parse_variables};
 use scrimp_sys::paths::is_descriptor;
 use scrimp_sys::permissions::{Untrusted, changeable_part, is_writable_by_others};
 
+/// The end of each refusal. `chown` would turn the files and links that the other user has planted into root's own.
+const NO_CHOWN: &str = "Do not just change the owner or the permissions: that user may have planted files there";
+
 /// Returns the release's directory without links, and its `scrimp.toml`.
 pub(super) fn read(name: &SiteName, directory: &Path) -> anyhow::Result<(String, SiteFile)> {
     check_protected(&directory.join("scrimp.toml"))?;
@@ -41,10 +44,9 @@ pub(super) fn check_directory(directory: &Path) -> anyhow::Result<()> {
     };
     let Some(part) = part.with_context(|| format!("cannot read {}", directory.display()))? else { return Ok(()) };
 
-    // Do not suggest `chown`. It would turn the files and links that the other user has planted into root's own.
     bail!(
         "another user than root can change {}, and so could become root during a deploy: move it away, and let the \
-         deploy create a new one. Do not just change its owner or permissions: that user may have planted a release there",
+         deploy create a new one. {NO_CHOWN}",
         part.display()
     )
 }
@@ -59,8 +61,8 @@ pub(super) fn read_variables(path: &Path) -> anyhow::Result<String> {
     let failed = || format!("--variables: cannot read {}", path.display());
     let is_input = path == Path::new("-");
 
-    // Check the path whatever is there now. Another user could pass a check of its type with a named pipe, and then
-    // write to that or replace it.
+    // Check the path for each type of file. Otherwise another user could put a named pipe there, and write the
+    // variables into it.
     let is_callers_own = is_input || is_descriptor(path) || path == Path::new("/dev/null");
     if !is_callers_own {
         check_protected(path).context("--variables")?;
@@ -87,9 +89,7 @@ pub(super) fn read_variables(path: &Path) -> anyhow::Result<String> {
 fn check_protected(file: &Path) -> anyhow::Result<()> {
     let part = changeable_part(file, Untrusted::Others).with_context(|| format!("cannot read {}", file.display()))?;
     let Some(part) = part.as_deref().map(Path::display) else { return Ok(()) };
-    bail!(
-        "another user than root can change {part}: move the files, or run `chown -h root: {part}` and `chmod go-w {part}`"
-    )
+    bail!("another user than root can change {part}: put a new copy where only root can write. {NO_CHOWN}")
 }
 
 /// Fails if a user other than root can change a file or directory of the release.
@@ -98,8 +98,8 @@ fn check_content(release: &Path) -> anyhow::Result<()> {
     let part = find_writable(release).with_context(|| format!("cannot read all of {shown}"))?;
     let Some(part) = part.as_deref().map(Path::display) else { return Ok(()) };
     bail!(
-        "another user than root can change {part}: run `chown -R root: {shown}` and `chmod -R go-w {shown}`. Keep \
-         uploads outside of the release, behind a link"
+        "another user than root can change {part}: copy the release again as root, without its owners, as `tar -xo` does. \
+         Keep uploads outside of it, behind a link. {NO_CHOWN}"
     )
 }
 
