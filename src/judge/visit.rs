@@ -4,7 +4,7 @@
 //! order of a balancer, and tells its caller which request to send to which application. It skips the steps that depend
 //! on who the visitor is: `clients`, `rate`, `users` and `auth`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -316,6 +316,10 @@ pub struct Visit<'a> {
     status: u16,
     /// How a balancer would change the `Location` of the response that is expected next.
     rewrite: Rewrite,
+    /// The applications that have got a request.
+    asked: BTreeSet<AppName>,
+    /// Whether the first request was for a protected path.
+    began_protected: bool,
 }
 
 #[derive(Debug, Default)]
@@ -330,7 +334,16 @@ impl<'a> Visit<'a> {
     /// Creates a visit of `address`. [`Visit::step`] returns its first step.
     #[must_use]
     pub fn new(site: &'a Site, address: Address) -> Self {
-        Self { site, address, cookies: BTreeMap::new(), redirects: 0, status: 301, rewrite: Rewrite::default() }
+        Self {
+            site,
+            address,
+            cookies: BTreeMap::new(),
+            redirects: 0,
+            status: 301,
+            rewrite: Rewrite::default(),
+            asked: BTreeSet::new(),
+            began_protected: false,
+        }
     }
 
     /// Returns the address that the visitor has requested last.
@@ -357,7 +370,7 @@ impl<'a> Visit<'a> {
 
         self.rewrite = Rewrite::default();
         let settings = [Arc::clone(&app.settings)];
-        let Some(table) = RuleTable::merge(prefix, &settings, &settings) else { return VisitStep::Send(request) };
+        let Some(table) = RuleTable::merge(prefix, &settings, &settings) else { return self.send(request, false) };
 
         if let Some(canonical) = &table.canonical
             && address.host.as_deref() != Some(canonical.as_str())
@@ -393,8 +406,26 @@ impl<'a> Visit<'a> {
 
             request.target = format!("/{}{query}", rest.trim_start_matches('/'));
             request.headers.push(("x-forwarded-prefix".to_owned(), table.prefix.to_string()));
-            self.rewrite.prefix = (!app.settings.keeps_location).then_some(table.prefix);
+            self.rewrite.prefix = (!app.settings.keeps_location).then(|| table.prefix.clone());
         }
+
+        let guard = found.guard;
+        self.send(request, guard.clients.is_some() || guard.users.is_some() || guard.auth.is_some())
+    }
+
+    /// Returns the step that sends `request`. Ends the visit instead if a public page of one application has redirected
+    /// to a protected path of another. The first one could otherwise use the smoke test to get past that protection.
+    fn send(&mut self, request: Request, is_protected: bool) -> VisitStep {
+        if self.asked.is_empty() {
+            self.began_protected = is_protected;
+        }
+
+        let is_led_by_another = self.asked.iter().any(|app| *app != request.app);
+        if is_protected && !self.began_protected && is_led_by_another {
+            return done(self.status);
+        }
+
+        self.asked.insert(request.app.clone());
         VisitStep::Send(request)
     }
 

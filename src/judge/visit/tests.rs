@@ -118,6 +118,18 @@ fn redirects_are_followed_only_within_the_site() {
     assert_eq!(open(" ", "/", to_own_address), "shop 127.0.0.1:8000/, shop 127.0.0.1:8000/x, returns 200");
 }
 
+#[test]
+fn public_page_leads_past_no_protection_of_another_application() {
+    let admin = "name=admin domain=a.test path=/x client=10.0.0.1";
+    for (apps, expected) in [
+        (format!("domain=a.test; {admin}"), "shop a.test/, returns 302"),
+        (format!("domain=a.test client=10.0.0.1; {admin}"), "shop a.test/, admin a.test/x, returns 200"),
+        ("domain=a.test rule=/x client=10.0.0.1".to_owned(), "shop a.test/, shop a.test/x, returns 200"),
+    ] {
+        assert_eq!(open(&apps, "a.test/", redirects("/", "/x")), expected, "{apps}");
+    }
+}
+
 /// Builds a site whose balancer has reported the routes of the applications in `remote`.
 fn surveyed(apps: &str, remote: &str) -> Site {
     let route = |app: &App| RemoteRoute {
