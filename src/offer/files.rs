@@ -45,15 +45,17 @@ impl FileServers {
     }
 
     /// Prepares for a deploy: until [`Self::replace`], the file servers of the `running` applications fall back to the
-    /// directories in `next` for files that they lack. Skips an application whose settings change and restrict access,
-    /// because only the new settings may protect the new files.
+    /// directories in `next` for files that they lack. Skips an application if only the new settings would protect the
+    /// new files.
     pub fn announce(&self, running: &[AppConfig], next: &[AppConfig]) {
         for old in running {
             let Some((server, current)) = address(old).and_then(|address| self.servers.get(&address)) else { continue };
 
-            let is_unchanged = |new: &AppConfig| App { port: old.app.port, ..new.app.clone() } == old.app;
-            let is_safe = |new: &&AppConfig| is_unchanged(new) || (new.app.name == old.app.name && is_public(&new.app));
-            let next = next.iter().find(is_safe).and_then(|new| Some(Arc::new(site(&new.app, new.files.as_ref()?))));
+            let mut changed = next.iter().map(|new| &new.app).filter(|new| !is_among(new, running));
+            let is_safe = !changed.any(|new| withdraws_files(&old.app, new));
+
+            let successor = next.iter().find(|new| is_safe && new.app.name == old.app.name);
+            let next = successor.and_then(|new| Some(Arc::new(site(&new.app, new.files.as_ref()?))));
             server.set_site(Arc::new(Site { next, ..Site::clone(current) }));
         }
     }
@@ -150,6 +152,24 @@ pub(crate) fn start_trial_server(config: &AppConfig) -> std::io::Result<Option<(
     Ok(Some((server, AppConfig { app, address: None, ..config.clone() })))
 }
 
+/// Whether one of `apps` equals `app` in all but its port.
+fn is_among(app: &App, apps: &[AppConfig]) -> bool {
+    apps.iter().any(|other| App { port: other.app.port, ..app.clone() } == other.app)
+}
+
+/// Whether the new or changed application `new` may keep a client from a URL that the file server `old` has now.
+fn withdraws_files(old: &App, new: &App) -> bool {
+    if new.name != old.name {
+        let takes_route = new.paths.iter().any(|path| old.paths.iter().any(|own| own.covers(path.as_str())));
+        return takes_route && !is_public(new);
+    }
+
+    let keeps_domains = old.domains.iter().all(|domain| new.domains.contains(domain));
+    let keeps_hosts = keeps_domains && new.domains.is_empty() == old.domains.is_empty();
+    let keeps_route = keeps_hosts && new.listen == old.listen && new.paths == old.paths;
+    !keeps_route || !is_public(new)
+}
+
 /// Whether any client may get each file of the application.
 fn is_public(app: &App) -> bool {
     let hides = |rule: &Rule| rule.protects() || rule.respond.is_some() || rule.redirect.is_some();
@@ -166,5 +186,41 @@ fn site(app: &App, files: &FilesConfig) -> Site {
         stripped: stripped_paths.iter().map(prefix).collect(),
         settings: Arc::clone(&app.settings),
         next: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use scrimp_model::app::{Clients, Protocol};
+    use scrimp_model::name::HTTP_PORT;
+
+    use super::*;
+
+    fn app(name: &str, path: &str, domains: &[&str]) -> App {
+        let mut app = App::new(name.parse().unwrap(), Protocol::Http, HTTP_PORT, HTTP_PORT);
+        app.paths = vec![path.parse().unwrap()];
+        app.domains = domains.iter().map(|domain| domain.parse().unwrap()).collect();
+        app
+    }
+
+    fn protected(mut app: App) -> App {
+        app.settings_mut().root.clients = Some(Clients::none());
+        app
+    }
+
+    #[test]
+    fn new_files_are_never_served_early_at_a_url_that_the_deploy_closes() {
+        let old = app("assets", "/static", &["a.test"]);
+        for (new, expected) in [
+            (app("assets", "/static", &["a.test", "b.test"]), false),
+            (protected(app("shop", "/", &["a.test"])), false),
+            (protected(old.clone()), true),
+            (app("assets", "/static", &["b.test"]), true),
+            (app("assets", "/static/public", &["a.test"]), true),
+            (App { listen: Port::new(8080).unwrap(), ..old.clone() }, true),
+            (protected(app("reports", "/static/reports", &["a.test"])), true),
+        ] {
+            assert_eq!(withdraws_files(&old, &new), expected, "{new:?}");
+        }
     }
 }
