@@ -497,7 +497,7 @@ async fn find_and_check(
     let work = async {
         let location = found.insert(location::find(target, advertised, &mut listener, limit / 4).await?);
         if let Some(directory) = &target.directory {
-            check_directory(directory, &target.app).await?;
+            check_directory(directory, &target.app, is_up).await?;
         }
 
         // Before an application at a Unix socket comes up, make sure that it speaks HTTP and not, say, FastCGI.
@@ -568,14 +568,15 @@ pub fn check_php(directory: &Path, app: &App) -> Result<(), Failure> {
     }
 }
 
-/// Checks that this process can list a directory and open its files, and that it has no PHP scripts.
-async fn check_directory(directory: &Path, app: &App) -> Result<(), ProbeError> {
+/// Checks that this process can list a directory and open its files. Before the application comes up, the directory
+/// must have no PHP scripts either. Later ones are no failure, or a visitor's upload could stop the site.
+async fn check_directory(directory: &Path, app: &App, is_up: bool) -> Result<(), ProbeError> {
     let path = directory.to_owned();
     let app = app.clone();
     let list = move || {
         // Append a dot, so that listing also requires the permission to enter the directory.
         std::fs::read_dir(Resolved::new(&path, Purpose::Publish)?.stable_path().join("."))
-            .map(|_| check_php(&path, &app))
+            .map(|_| if is_up { Ok(()) } else { check_php(&path, &app) })
     };
 
     match tokio::task::spawn_blocking(list).await.unwrap_or_else(|panic| Err(panic.into())) {

@@ -376,7 +376,6 @@ impl Backend {
     async fn reload(&mut self) -> Result<(String, ConfigReport), Refusal> {
         let (mut new, note, report) = read_again(&self.node.config, Role::Backend, &self.read_config)?;
         new.keep_program_name(&self.programs.configs());
-        scrimp_offer::files::check_php(&new.apps)?;
 
         let done = self.apply(new.clone()).await?;
         self.adopt_sites(&new);
@@ -422,7 +421,8 @@ impl Backend {
         let retired = programs.check(&new, &apps).map_err(Refusal::only_of_reload)?;
         offering.check_apps(&[&apps[..], &retired[..]].concat())?;
 
-        // Check only the changed applications, so that a PHP script in one site blocks no deploy of another.
+        // Check only the changed applications, so that a PHP script in one site blocks no reload or deploy of
+        // another.
         let running = offering.apps();
         scrimp_offer::files::check_php(apps.iter().filter(|app| !running.contains(app)))?;
 

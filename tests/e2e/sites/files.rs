@@ -294,8 +294,15 @@ fn rules_see_the_extension_of_the_file_and_no_php_is_served() {
         ["410", "404", "404", "404", "404"]
     );
 
+    // A script that arrives later, such as an upload, stops neither the site nor a reload that leaves it unchanged.
     write(&cluster.path("site"), &["doku.php"]);
+    assert!(command(&web, "reload").0);
+    assert_eq!(["/a.css", "/doku.php"].map(|path| get(at, "site", path)), ["a.css", "404"]);
+
+    drop(web);
+    let web = cluster.start("backend", "web", &config(""), &[]);
     web.wait_problem(&["doku.php", "`files` runs no PHP"]);
+    fs::write(&web.config, config(", { path = '/old', respond = 410 }")).unwrap();
     let (is_done, text) = command(&web, "reload");
     assert!(!is_done && text.contains("respond = 404"), "{text}");
     let (status, text) = node::run(&["check", "--bind", "127.0.0.1:0", "--config", web.config.to_str().unwrap()]);
