@@ -103,6 +103,7 @@ pub(super) async fn until_response<F: Downstream>(
                 // The cache needs the full, unfiltered response. It evaluates conditional headers and applies the body
                 // filters itself, for each client.
                 request.remove_headers(&["if-none-match", "if-modified-since"]);
+                request.drop_client_values();
                 has_filters = false;
             }
         }

@@ -1,7 +1,7 @@
 //! Request ids (`X-Request-Id`), which correlate the logs of the balancer and of the application.
 //!
 //! The proxy never changes an existing header, because the client or the application may have signed it. It adds the
-//! header only to messages that have none.
+//! header only to messages that have none. The exception is a request that fills the cache.
 
 /// The header that carries the id to the backend and to the client.
 pub(crate) const REQUEST_ID: &str = "x-request-id";

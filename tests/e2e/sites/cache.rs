@@ -28,6 +28,8 @@ struct App {
     head: Mutex<String>,
     /// Responses wait while a test holds the write lock.
     gate: RwLock<()>,
+    /// The headers of the last request.
+    received: Mutex<String>,
 }
 
 impl Blog {
@@ -40,6 +42,7 @@ impl Blog {
                 return Some(support::ok(""));
             }
             assert_eq!(request.field("if-none-match"), None);
+            *shared.received.lock().unwrap() = format!("{:?}", request.fields);
             let mut body = (shared.count.fetch_add(1, SeqCst) + 1).to_string();
             drop(shared.gate.read());
             if let Some((_, rest)) = request.line.split_once("/size/") {
@@ -145,6 +148,27 @@ fn only_shared_and_complete_responses_are_stored() {
         "x".repeat(3 << 20)
     ));
     assert_eq!([(); 2].map(|()| blog.expect("/long", "", "no-copy").body.len()), [3 << 20; 2]);
+}
+
+#[test]
+fn fetch_passes_no_value_of_the_client_in_a_header_of_the_proxy() {
+    let blog = Blog::start("trusted-proxies = ['127.0.0.0/8']", "cache=1h");
+    let chosen = [
+        ("x-request-id: <script>", "<script>"),
+        ("x-request-id: buy-elsewhere", "buy-elsewhere"),
+        ("cdn-loop: <script>, scrimp", "<script>"),
+        ("x-forwarded-for: 192.0.2.66, 203.0.113.7", "192.0.2.66"),
+    ];
+
+    for (at, (header, value)) in chosen.into_iter().enumerate() {
+        blog.expect(&format!("/{at}"), &format!("{header}\r\n"), "no-copy");
+        let received = blog.app.received.lock().unwrap().clone();
+        assert!(!received.contains(value) && received.contains("x-request-id"), "{received}");
+
+        // A request that bypasses the cache keeps the value.
+        blog.expect(&format!("/{at}"), &format!("{header}\r\ncookie: a=b\r\n"), "cookie:a");
+        assert!(blog.app.received.lock().unwrap().contains(value));
+    }
 }
 
 #[test]

@@ -5,6 +5,7 @@ use scrimp_model::app::is_same_header;
 
 use crate::http::header_index::IndexWriter;
 use crate::http::request::Request;
+use crate::http::request_id::{REQUEST_ID, RequestId};
 use crate::http::write::{Span, Written, put_field};
 
 /// Extra capacity of an edited head, for a longer path or added headers.
@@ -46,6 +47,23 @@ impl Request {
         if self.headers().any(|(name, _)| is_removed(name)) {
             self.edit_head(&HeadEdit { removed, ..HeadEdit::default() });
         }
+    }
+
+    /// Writes the proxy's own headers again, without the values that the client has chosen. A page could show one of
+    /// them, and the cache would then send it to all visitors. `X-Forwarded-Host` and `X-Forwarded-Proto` stay, because
+    /// they are part of the cache key.
+    pub(crate) fn drop_client_values(&mut self) {
+        let id = match &self.id {
+            RequestId::New(_) => self.id.clone(),
+            RequestId::Given(_) => RequestId::random(),
+        };
+        let address = self.text_at(self.written.client.range()).unwrap_or_default().to_vec();
+
+        // Keep the number of scrimp's entries, which ends a forwarding loop.
+        let proxies = vec!["scrimp"; self.hops() + 1].join(", ");
+
+        let added = [(REQUEST_ID, id.as_bytes()), ("x-forwarded-for", &address[..]), ("cdn-loop", proxies.as_bytes())];
+        self.edit_head(&HeadEdit { removed: &added.map(|(name, _)| name), added: &added, ..HeadEdit::default() });
     }
 
     /// Undoes all calls of [`Self::edit_head`].
