@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use http::header::{
     ACCEPT, ALLOW, CACHE_CONTROL, ETAG, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE,
-    LAST_MODIFIED, LOCATION, RANGE,
+    LAST_MODIFIED, LOCATION, RANGE, VARY,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -46,6 +46,15 @@ pub(crate) async fn respond(site: &Site, etags: &Arc<EtagCache>, request: Reques
         return Ok(rejection);
     }
 
+    let mut response = select(site, etags, request).await?;
+    if site.stripped.len() > 1 {
+        response.headers_mut().append(VARY, HeaderValue::from_static("X-Forwarded-Prefix"));
+    }
+    Ok(response)
+}
+
+/// Returns the file, the redirect or the 404 for a GET or HEAD.
+async fn select(site: &Site, etags: &Arc<EtagCache>, request: Request<()>) -> io::Result<Response<Body>> {
     let found = match site.find(file_request(&request)) {
         Ok(found) => found,
         Err(LookupError::Absent | LookupError::Refused) => return Ok(not_found(site, &request).await),
@@ -63,7 +72,12 @@ pub(crate) async fn respond(site: &Site, etags: &Arc<EtagCache>, request: Reques
     };
 
     let is_html = found.name.rsplit_once('.').is_some_and(|(_, extension)| extension.eq_ignore_ascii_case("html"));
+    let depends_on_accept = site.replaces_asset(file_request(&request), &found);
     let mut response = send(found, etags, request).await?;
+    if depends_on_accept {
+        vary_by_accept(&mut response);
+    }
+
     let has_extension_rules = || site.settings.rules.iter().any(|rule| !rule.extensions.is_empty());
     if is_html && has_extension_rules() {
         // An HTML file can be served at a URL without `.html`. Mark the response, so that the balancer still applies
@@ -139,8 +153,21 @@ pub async fn send(found: OpenedFile, etags: &Arc<EtagCache>, mut request: Reques
 /// Returns a 404 response. For a browser, its body is the directory's `404.html`. Other clients get no body, so that a
 /// balancer that retries at the next backend can reuse its connection.
 async fn not_found(site: &Site, request: &Request<()>) -> Response<Body> {
-    let Some(page) = site.page_for_404(file_request(request)) else { return empty(StatusCode::NOT_FOUND) };
+    let mut response = match site.page_for_404(file_request(request)) {
+        Some(page) => send_page_for_404(page, request).await,
+        None => empty(StatusCode::NOT_FOUND),
+    };
 
+    vary_by_accept(&mut response);
+    response
+}
+
+/// Tells caches that a client with another `Accept` may get another response.
+fn vary_by_accept(response: &mut Response<Body>) {
+    response.headers_mut().append(VARY, HeaderValue::from_static("Accept"));
+}
+
+async fn send_page_for_404(page: OpenedFile, request: &Request<()>) -> Response<Body> {
     // Serve the page for a new request, so that the client's conditional and range headers do not apply to it.
     let mut plain = Request::new(());
     *plain.method_mut() = request.method().clone();

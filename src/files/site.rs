@@ -91,8 +91,8 @@ impl Site {
         let url = format!("{}{path}{}", self.prefix(request), if may_be_file { "" } else { "/" });
 
         // A missing asset such as `/app.js` gets no fallback, unless the client accepts HTML.
-        let has_extension = may_be_file && path.rsplit('/').next().is_some_and(|last| last.contains('.'));
-        let fallback = if has_extension && !request.accepts_html { None } else { self.fallback.as_deref() };
+        let is_asset = may_be_file && has_extension(&path);
+        let fallback = if is_asset && !request.accepts_html { None } else { self.fallback.as_deref() };
 
         let candidates = [
             may_be_file.then_some((path.as_str(), "")),
@@ -105,6 +105,15 @@ impl Site {
             (Err(LookupError::Absent), Some(next)) => next.find(request),
             (found, _) => found,
         }
+    }
+
+    /// Returns whether `found` is the fallback in place of a missing asset. Only a client that accepts HTML gets that.
+    pub(crate) fn replaces_asset(&self, request: FileRequest<'_>, found: &OpenedFile) -> bool {
+        let is_found = |path: &str| path.trim_start_matches('/') == found.name;
+        let sites = std::iter::successors(Some(self), |site| site.next.as_deref());
+        let is_fallback = sites.filter_map(|site| site.fallback.as_deref()).any(is_found);
+
+        is_fallback && decode_path(request.path).is_some_and(|path| has_extension(&path) && !is_found(&path))
     }
 
     /// Opens `404.html`. Returns `None` if the client does not accept HTML, if the file cannot be opened, or if a rule
@@ -184,6 +193,10 @@ impl Site {
             prefixes => prefixes.iter().any(|prefix| self.settings.bypasses(url, &format!("{prefix}{path}"))),
         })
     }
+}
+
+fn has_extension(path: &str) -> bool {
+    path.rsplit('/').next().is_some_and(|last| last.contains('.'))
 }
 
 /// Decodes a path once, and drops its empty segments: `/a//b%20c/` becomes `/a/b c`, and `/` the empty string. Returns

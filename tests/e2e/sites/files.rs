@@ -466,6 +466,25 @@ fn files_cost_a_few_times_the_processor_time_of_nginx() {
 }
 
 #[test]
+fn cache_keeps_the_responses_for_each_accept_apart() {
+    let cluster = Cluster::new();
+    let (at, lb) = (cluster.listen(), cluster.balancer("lb", ""));
+    write(&cluster.path("site"), &["index.html", "a.js"]);
+    let config = app(&cluster, at, "spa", "site", "fallback = '/index.html'\ncache = '1h'");
+    let _backend = cluster.start("backend", "web", &config, &[]);
+    lb.wait_ready_backends("spa", 1);
+
+    let (page, script) = ("Accept: text/html\r\n", "Accept: */*\r\n");
+    assert_eq!(ask(at, "spa", "GET /new.js", page).text(), "index.html");
+    let missing = ask(at, "spa", "GET /new.js", script);
+    assert_eq!((missing.status(), missing.field("vary")), (404, Some("Accept")));
+
+    for line in ["GET /a.js", "GET /users/7", "GET /index.html"] {
+        assert_eq!(ask(at, "spa", line, page).field("vary"), None, "{line}");
+    }
+}
+
+#[test]
 fn browser_gets_the_page_for_404() {
     let cluster = Cluster::new();
     let (at, lb) = (cluster.listen(), cluster.balancer("lb", ""));
