@@ -50,6 +50,8 @@ impl DocumentRoot {
 
         let directory =
             given.canonicalize().map_err(|error| format!("cannot open {}: {error}: {HINT}", given.display()))?;
+        check_is_no_release(&directory)?;
+
         let mut root = Self { directory, scripts: Vec::new(), has_path_info };
 
         for path in scripts {
@@ -171,6 +173,22 @@ impl DocumentRoot {
     fn is_below_dot(&self, real: &Path) -> bool {
         let shared = real.iter().zip(&self.directory).take_while(|(one, other)| one == other).count();
         real.iter().skip(shared).any(|name| is_hidden(&name.to_string_lossy()))
+    }
+}
+
+/// Fails if serving `directory` would publish a release, whose site file and deploy script are no files for visitors.
+/// The working directory of a deployed program is its release.
+fn check_is_no_release(directory: &Path) -> Result<(), String> {
+    let working = std::env::current_dir().ok().filter(|working| working.starts_with(directory));
+    let mut site_files = [directory].into_iter().chain(working.as_deref()).map(|release| release.join("scrimp.toml"));
+
+    match site_files.find(|file| file.exists()) {
+        Some(file) => Err(format!(
+            "visitors would get {} and the other files of the release: move the site into a subdirectory such as \
+             public, and specify that",
+            file.display()
+        )),
+        None => Ok(()),
     }
 }
 

@@ -323,6 +323,11 @@ fn bad_input_ends_before_fpm_starts() {
     ] {
         check(command(&php.directory, arguments).env("PORT", php.port.to_string()), status, text);
     }
+    fs::write(php.directory.path().join("v1/admin/scrimp.toml"), "").unwrap();
+    for arguments in [".", ".."] {
+        let release = php.directory.path().join("v1/admin");
+        check(command(&php.directory, arguments).current_dir(release).env("PORT", "1"), 78, "files of the release");
+    }
     check(command(&php.directory, "v1").env_remove("PORT"), 78, "PORT");
     check(Command::new(program()).args(["php", "v1"]).current_dir(&php.directory).env("PORT", "1"), 78, "as root");
 }
