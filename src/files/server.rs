@@ -146,7 +146,7 @@ async fn serve_site(listener: std::net::TcpListener, sites: watch::Receiver<Arc<
 }
 
 /// Serves HTTP/1.1 with `handler` until `shutdown` completes. Then closes the port, and gives the open requests 30 s to
-/// finish.
+/// finish. Each request has the `SocketAddr` of its connection's peer as an extension.
 ///
 /// # Errors
 /// If the runtime cannot use the listener.
@@ -169,8 +169,8 @@ where
             () = &mut shutdown => break,
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX.into() => match accepted {
-                Ok((stream, _)) => {
-                    connections.spawn(serve_connection(stream, open.subscribe(), handler.clone()));
+                Ok((stream, peer)) => {
+                    connections.spawn(serve_connection(stream, peer, open.subscribe(), handler.clone()));
                 }
                 Err(_) => sleep(ACCEPT_BACKOFF).await,
             },
@@ -187,12 +187,17 @@ where
 
 /// Serves one connection, and shuts it down gracefully when the sender of `open` is dropped. Errors of the connection
 /// are not logged, because they only concern the client.
-async fn serve_connection<F, B>(stream: TcpStream, open: watch::Receiver<()>, handler: impl Fn(Request<Incoming>) -> F)
-where
+async fn serve_connection<F, B>(
+    stream: TcpStream,
+    peer: SocketAddr,
+    open: watch::Receiver<()>,
+    handler: impl Fn(Request<Incoming>) -> F,
+) where
     F: Future<Output = Response<B>>,
     B: Body<Data = hyper::body::Bytes, Error = io::Error> + 'static,
 {
-    let service = service_fn(move |request| {
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(peer);
         let response = handler(request);
         Box::pin(async { Ok::<_, Infallible>(response.await) })
     });

@@ -1,6 +1,6 @@
 //! Translates between HTTP and the variables and headers of CGI (RFC 3875). This module does no I/O.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
@@ -18,11 +18,15 @@ type Variables = Vec<(String, Vec<u8>)>;
 
 /// Returns the CGI variables for a request whose body has `length` bytes.
 ///
-/// `X-Real-IP` and `X-Forwarded-Proto` are trusted: only this machine reaches the port, so they come from a balancer.
+/// `X-Real-IP` and `X-Forwarded-Proto` count only from 127.0.0.1, which is where the requests of balancers come from.
+/// The client of an internal application comes from 127.0.0.2, and writes all headers itself.
 pub(crate) fn variables(request: &request::Parts, length: u64, root: &Path, script: &Script) -> Variables {
     let header = |name: &str| request.headers.get_all(name).iter().next_back()?.to_str().ok();
-    let client = header("x-real-ip").and_then(|ip| ip.parse().ok()).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
-    let is_https = header("x-forwarded-proto").is_some_and(|scheme| scheme.eq_ignore_ascii_case("https"));
+    let peer = request.extensions.get::<SocketAddr>().map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), SocketAddr::ip);
+    let of_balancer = |name: &str| header(name).filter(|_| peer == Ipv4Addr::LOCALHOST);
+
+    let client = of_balancer("x-real-ip").and_then(|ip| ip.parse().ok()).unwrap_or(peer);
+    let is_https = of_balancer("x-forwarded-proto").is_some_and(|scheme| scheme.eq_ignore_ascii_case("https"));
     let scheme = if is_https { "https" } else { "http" };
     let default_port = if is_https { 443 } else { 80 };
     let host = header(HOST.as_str()).and_then(|host| host.parse::<Authority>().ok());

@@ -234,6 +234,20 @@ fn fuzzed_paths_and_headers_run_only_allowed_scripts() {
 
 #[test]
 #[ignore = "interop: needs PHP-FPM"]
+fn client_of_an_internal_application_cannot_choose_its_address() {
+    let php = Php::start("");
+    for (source, expected) in [("127.0.0.1", "192.0.2.7"), ("127.0.0.2", "127.0.0.2")] {
+        let mut curl = Command::new("curl");
+        curl.args(["--include", "--interface", source, "--header", "X-Real-IP: 192.0.2.7"]);
+        let response = curl.arg(format!("http://127.0.0.1:{}/", php.port)).output().unwrap().stdout;
+
+        let report = php.report(str::from_utf8(&response).unwrap()).unwrap();
+        assert_eq!(report["REMOTE_ADDR"], expected);
+    }
+}
+
+#[test]
+#[ignore = "interop: needs PHP-FPM"]
 fn page_of_a_dead_worker_never_looks_complete() {
     let php = Php::start("--workers 1");
     php.add("early.php", "posix_kill(getmypid(), 9);");
