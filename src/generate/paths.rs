@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use scrimp_model::app::Place;
+use scrimp_model::app::{Case, Place};
 use scrimp_model::path::FOLDED_LETTERS;
 use serde::Serialize;
 
@@ -91,17 +91,19 @@ pub(crate) fn written(path: &str) -> String {
 }
 
 /// Returns a pattern for the decoded request paths that an application's rule for `path` covers, within the route
-/// `prefix`. `place` selects the path itself, the path with a final slash, or its whole subtree. `prefix` and `path`
-/// must not end with a slash.
-pub(crate) fn rule(prefix: &str, path: &str, place: &Place) -> String {
-    let end = match place {
+/// `prefix`. `case` selects the path itself, the path with a final slash or its whole subtree, and may require a letter
+/// case. `prefix` and `path` must not end with a slash.
+pub(crate) fn rule(prefix: &str, path: &str, case: &Case) -> String {
+    let end = match case.place {
         Place::Any => r"(?:/|\z)",
         Place::Slash => r"/\z",
         Place::Bare | Place::Written(_) => r"\z",
     };
 
-    let route = if prefix.is_empty() { String::new() } else { format!(r"(?={}(?:/|\z))", literal(prefix)) };
-    format!("^{route}(?i){}{end}", literal(path))
+    let is_below = |prefix: &str| format!(r"(?={}(?:/|\z))", literal(prefix));
+    let route = if prefix.is_empty() { String::new() } else { is_below(prefix) };
+    let spelling = case.spelling.as_ref().map(|spelling| is_below(spelling.as_str())).unwrap_or_default();
+    format!("^{route}{spelling}(?i){}{end}", literal(path))
 }
 
 /// Returns patterns for ambiguous requests, which could evade an application's rule for `path`: some backend servers

@@ -244,7 +244,7 @@ impl Shared {
             let response = values.of_backend(None);
             let rule = RuleModel {
                 path: if values.path != table.base.path { path.to_owned() } else { String::new() },
-                pattern: paths::rule(prefix, path, &values.case.place),
+                pattern: paths::rule(prefix, path, &values.case),
                 canonical: table.canonical.as_ref().map(ToString::to_string).unwrap_or_default(),
                 clients: values.clients.as_ref().map(|clients| self.client_list(clients, members)),
                 rate: values.rate.as_ref().map(|limit| self.rate(pool, limit)),

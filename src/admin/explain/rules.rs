@@ -122,7 +122,7 @@ fn cache(time: Duration, method: &str, needs_login: bool) -> String {
 
 /// Describes which requests a rule matches, as a suffix such as ` (methods GET, HEAD)`. Empty if it matches all
 /// requests.
-fn conditions(Case { place, extensions, methods }: &Case) -> String {
+fn conditions(Case { place, spelling, extensions, methods }: &Case) -> String {
     let place = match place {
         Place::Any => None,
         Place::Bare => Some("without a last slash".to_owned()),
@@ -130,9 +130,13 @@ fn conditions(Case { place, extensions, methods }: &Case) -> String {
         Place::Written(path) => Some(format!("exactly {path}")),
     };
 
+    let spelling = spelling.as_ref().map(|path| format!("spelled {path}"));
     let lists = [("extensions", extensions), ("methods", methods)].into_iter().filter(|(_, list)| !list.is_empty());
-    let parts: Vec<String> =
-        place.into_iter().chain(lists.map(|(key, list)| format!("{key} {}", list.join(", ")))).collect();
+    let parts: Vec<String> = place
+        .into_iter()
+        .chain(spelling)
+        .chain(lists.map(|(key, list)| format!("{key} {}", list.join(", "))))
+        .collect();
     if parts.is_empty() { String::new() } else { format!(" ({})", parts.join("; ")) }
 }
 

@@ -124,7 +124,7 @@ fn most_specific_rule_answers() {
     site.lb.expect(
         &format!("explain --method OPTIONS {url}"),
         0,
-        &["/api (methods OPTIONS) applies", "responds with 204"],
+        &["/api (spelled /api; methods OPTIONS) applies", "responds with 204"],
     );
 }
 

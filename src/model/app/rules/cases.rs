@@ -31,6 +31,9 @@ pub enum Place {
 pub struct Case {
     /// The paths of the requests.
     pub place: Place,
+    /// The prefix that a request's path must have in this very letter case. `None` means any case.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spelling: Option<PathPrefix>,
     /// The file extensions that a request's path may have to belong to this case. Empty means any.
     pub extensions: Vec<String>,
     /// The methods of the requests. Empty means all.
@@ -49,6 +52,7 @@ impl Case {
         };
 
         has_place
+            && self.spelling.as_ref().is_none_or(|spelling| spelling.covers(request.spelled))
             && is_among(self.extensions.iter().map(String::as_str), request.extension)
             && is_among(self.methods.iter().map(String::as_str), request.method)
     }
@@ -60,6 +64,8 @@ pub(super) struct Cases<'a> {
     /// A made-up path below `path` that no rule is written for. It serves as the sample path for [`Place::Any`].
     below: String,
     places: Vec<Place>,
+    /// `None`, and then the paths of the rules whose letter case matters, the shortest first.
+    spellings: Vec<Option<PathPrefix>>,
     /// The file extensions that rules match on, grouped so that the same rules apply to all extensions of a group. The
     /// first group is empty, and stands for all extensions that no rule lists.
     extensions: Vec<Vec<&'a str>>,
@@ -100,21 +106,30 @@ impl<'a> Cases<'a> {
         places.sort_unstable();
         places.dedup();
 
+        let required = covering_rules().filter_map(Rule::required_spelling).map(|path| Some(path.trimmed()));
+        let mut spellings: Vec<Option<PathPrefix>> = required.chain([None]).collect();
+        spellings.sort_unstable();
+        spellings.dedup();
+
         let extensions = groups(covering_rules().map(Rule::extension_names));
         let methods = groups(covering_rules().map(Rule::method_names));
         let below = format!("{}/\0", path.as_str().trim_end_matches('/'));
-        Self { path, below, places, extensions, methods }
+        Self { path, below, places, spellings, extensions, methods }
     }
 
     pub(super) fn count(&self) -> usize {
-        self.places.len().saturating_mul(self.extensions.len()).saturating_mul(self.methods.len())
+        let sizes = [self.places.len(), self.spellings.len(), self.extensions.len(), self.methods.len()];
+        sizes.into_iter().fold(1, usize::saturating_mul)
     }
 
     /// Calls `visit` with each case (a set of requests with the same rules) and a sample request from it, the most
     /// general case first. The sample request belongs to none of the later, more specific cases.
     pub(super) fn for_each(&self, mut visit: impl FnMut(Case, &RuleInput<'_>)) {
         let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
-        for place in &self.places {
+        let paths = self.places.iter().flat_map(|place| self.spellings.iter().map(move |spelling| (place, spelling)));
+
+        for (place, spelling) in paths {
+            let spelled = spelling.as_ref().map_or("", PathPrefix::as_str);
             let (path, has_slash, written) = match place {
                 Place::Any => (self.below.as_str(), false, ""),
                 Place::Slash | Place::Bare => (self.path.as_str(), *place == Place::Slash, ""),
@@ -125,8 +140,13 @@ impl<'a> Cases<'a> {
                 for methods in &self.methods {
                     let extension = extensions.first().copied().unwrap_or_default();
                     let method = methods.first().copied().unwrap_or_default();
-                    let case = Case { place: place.clone(), extensions: owned(extensions), methods: owned(methods) };
-                    visit(case, &RuleInput { path, has_slash, written, extension, method });
+                    let case = Case {
+                        place: place.clone(),
+                        spelling: spelling.clone(),
+                        extensions: owned(extensions),
+                        methods: owned(methods),
+                    };
+                    visit(case, &RuleInput { path, has_slash, written, spelled, extension, method });
                 }
             }
         }

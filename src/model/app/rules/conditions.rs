@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{FixedResponse, Rule, Switch, Users, shorten};
 use crate::app::{AppSettings, Clients};
-use crate::name::Hostname;
+use crate::name::{Hostname, PathPrefix};
 use crate::path::RequestPath;
 
 /// An entry of `extensions`: 1 to 32 letters, digits and `-_~+`, in lower case.
@@ -74,6 +74,8 @@ pub(crate) struct RuleInput<'a> {
     pub(super) has_slash: bool,
     /// The path as the client wrote it.
     pub(super) written: &'a str,
+    /// The decoded path in the client's letter case.
+    pub(super) spelled: &'a str,
     /// The extension of the last segment, in any case. Empty if it has none.
     pub(super) extension: &'a str,
     /// The method, in upper or lower case. An empty method matches only rules without `methods`.
@@ -83,7 +85,14 @@ pub(crate) struct RuleInput<'a> {
 impl<'a> RuleInput<'a> {
     /// Creates the input for a GET request for `path`, which is already percent-decoded.
     pub(crate) fn get(path: &'a str) -> Self {
-        Self { path, has_slash: path.ends_with('/'), written: path, extension: extension(path), method: "GET" }
+        Self {
+            path,
+            has_slash: path.ends_with('/'),
+            written: path,
+            spelled: path,
+            extension: extension(path),
+            method: "GET",
+        }
     }
 }
 
@@ -105,6 +114,9 @@ pub(super) fn is_among<'w>(words: impl Iterator<Item = &'w str>, word: &str) -> 
 enum Fit {
     /// The request matches exactly, so all settings of the rule apply.
     Full,
+    /// All settings apply, except those that lift a protection or a refusal. The request's path is below the rule's
+    /// only in another letter case, which on many servers is another directory.
+    OtherCase,
     /// Only the rule's access restrictions and limits apply. The request's path differs from the rule's only in case or
     /// a trailing slash, which many servers ignore.
     Loose,
@@ -151,7 +163,24 @@ impl Rule {
 
         let lacks_slash = is_own_path && self.has_slash() && !request.has_slash;
         let is_full = if self.exact { self.path.as_str() == request.written } else { !lacks_slash };
-        Some(if is_full { Fit::Full } else { Fit::Loose })
+        let is_other_case = self.required_spelling().is_some_and(|path| !path.covers(request.spelled));
+        Some(match (is_full, is_other_case) {
+            (false, _) => Fit::Loose,
+            (true, true) => Fit::OtherCase,
+            (true, false) => Fit::Full,
+        })
+    }
+
+    /// Returns the rule's path if the letter case of a request matters, because the rule lifts a protection or a
+    /// refusal. An exact rule has no such path: it compares the spelling anyway.
+    pub(super) fn required_spelling(&self) -> Option<&PathPrefix> {
+        let lifts = self.clients.as_ref().is_some_and(Clients::is_any)
+            || self.users == Some(Switch::Off)
+            || self.auth == Some(Switch::Off)
+            || self.respond == Some(Switch::Off);
+        let has_letters = || self.path.as_str().contains(|c: char| c.is_ascii_alphabetic());
+
+        (lifts && !self.exact && has_letters()).then_some(&self.path)
     }
 
     /// Whether the rule redirects a request that it matches. A redirect from `/a` to `/a/` does not apply to `/a/`,
@@ -196,28 +225,57 @@ impl AppSettings {
     }
 }
 
+/// The ways in which a request can log in. Either is enough.
+struct Login<'a> {
+    users: Option<&'a Users>,
+    auth: Option<&'a Hostname>,
+}
+
+impl<'a> Login<'a> {
+    /// Takes each setting from the first of the `rules` that has it.
+    fn of<I: Iterator<Item = &'a Rule>>(rules: impl Fn() -> I) -> Self {
+        Self {
+            users: rules().find_map(|rule| rule.users.as_ref()).and_then(Switch::on),
+            auth: rules().find_map(|rule| rule.auth.as_ref()).and_then(Switch::on),
+        }
+    }
+}
+
 impl<'a> Chain<'a> {
-    /// Returns the rules that match the request fully, and not merely when case or a trailing slash is ignored.
+    /// Returns the rules that match the request, without those that match only loosely ([`Fit::Loose`]).
     pub(crate) fn rules(&self) -> impl Iterator<Item = &'a Rule> {
         self.with_loose(|_| false)
     }
 
-    /// Returns the rules that match the request fully. Also returns those that match only when case or a trailing slash
-    /// is ignored ([`Fit::Loose`]), if `counts` is true for them.
+    /// Like [`Self::rules`], but also returns those that match only loosely, if `counts` is true for them.
     fn with_loose(&self, counts: fn(&Rule) -> bool) -> impl Iterator<Item = &'a Rule> {
-        self.0.iter().filter(move |(rule, fit)| *fit == Fit::Full || counts(rule)).map(|(rule, _)| *rule)
+        self.0.iter().filter(move |(rule, fit)| *fit != Fit::Loose || counts(rule)).map(|(rule, _)| *rule)
+    }
+
+    /// Returns the rules that decide a protection: those that match fully, and the others if `protects` is true for
+    /// them.
+    fn guards(&self, protects: fn(&Rule) -> bool) -> impl Iterator<Item = &'a Rule> {
+        self.0.iter().filter(move |(rule, fit)| *fit == Fit::Full || protects(rule)).map(|(rule, _)| *rule)
     }
 
     pub(super) fn clients(&self) -> Option<&'a Clients> {
-        self.with_loose(Rule::limits_clients).find_map(|rule| rule.clients.as_ref()).filter(|list| !list.is_any())
+        self.guards(Rule::limits_clients).find_map(|rule| rule.clients.as_ref()).filter(|list| !list.is_any())
     }
 
     pub(super) fn users(&self) -> Option<&'a Users> {
-        self.with_loose(Rule::needs_login).find_map(|rule| rule.users.as_ref()).and_then(Switch::on)
+        self.login().users
     }
 
     pub(super) fn auth(&self) -> Option<&'a Hostname> {
-        self.with_loose(Rule::needs_login).find_map(|rule| rule.auth.as_ref()).and_then(Switch::on)
+        self.login().auth
+    }
+
+    /// Returns the ways to log in. A rule in another letter case may remove one of the two ways, which admits fewer
+    /// clients, but not the last one.
+    fn login(&self) -> Login<'a> {
+        let in_any_case = Login::of(|| self.with_loose(Rule::needs_login));
+        let is_lifted = in_any_case.users.is_none() && in_any_case.auth.is_none();
+        if is_lifted { Login::of(|| self.guards(Rule::needs_login)) } else { in_any_case }
     }
 
     /// Returns the rule that sets `rate` for the request. A limit for `/login` also covers `/login/` and `/LOGIN`,
@@ -229,7 +287,14 @@ impl<'a> Chain<'a> {
     /// Returns the most specific rule that sets `redirect` or `respond` for the request. The two keys override each
     /// other.
     pub(super) fn responding_rule(&self, request: &RuleInput<'_>) -> Option<&'a Rule> {
-        self.rules().find(|rule| rule.respond.is_some() || rule.redirects(request))
+        let counts = |(rule, fit): &&(&Rule, Fit)| match fit {
+            Fit::Full => true,
+            Fit::OtherCase => rule.respond != Some(Switch::Off),
+            Fit::Loose => false,
+        };
+
+        let mut rules = self.0.iter().filter(counts).map(|(rule, _)| *rule);
+        rules.find(|rule| rule.respond.is_some() || rule.redirects(request))
     }
 
     pub(super) fn respond(&self, request: &RuleInput<'_>) -> Option<&'a FixedResponse> {

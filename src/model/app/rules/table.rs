@@ -285,8 +285,14 @@ impl RuleTable {
     fn entry(&self, path: &RequestPath<'_>, method: &str, fixed_extension: Option<&str>) -> &PathValues {
         let reading = if path.is_plain() { path.resolved() } else { path.loose_reading() };
         let extension = fixed_extension.unwrap_or_else(|| extension(reading));
-        let request =
-            RuleInput { path: reading, has_slash: path.has_last_slash(), written: path.written(), extension, method };
+        let request = RuleInput {
+            path: reading,
+            has_slash: path.has_last_slash(),
+            written: path.written(),
+            spelled: path.resolved(),
+            extension,
+            method,
+        };
 
         let matches =
             |entry: &&PathValues| entry.path.covers_any_case(path.resolved()) && entry.case.has(&entry.path, &request);
@@ -378,7 +384,7 @@ impl RuleTable {
             || folded.split_once('\n').is_some_and(|(line, _)| own.path.is_any_case(line));
 
         let may_match = |other: &&PathValues| {
-            let Case { place, extensions, methods } = &other.case;
+            let Case { place, extensions, methods, .. } = &other.case;
             let has_extension =
                 || extensions.is_empty() || extensions.iter().any(|one| possible_extensions.contains(one));
             let has_place = (*place == Place::Any && !extensions.is_empty()) || may_be_exact;

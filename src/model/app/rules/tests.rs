@@ -107,7 +107,8 @@ fn longest_rule_decides_each_key() {
     for (targets, expected) in [
         ("/ * /admin.json /adminx /x/admin /x?/admin", "20/s+99@/ 9B A:1 B:2"),
         ("/admin /ADMIN/ /admin?x /admin/opener /admin/a%20b", "private 20/s+99@/ ann 9B a: B:2"),
-        ("/admin/open /admin/OPEN/x", "5ms a: B:2"),
+        ("/admin/open /admin/open/X", "5ms a: B:2"),
+        ("/admin/OPEN/x /Admin/open", "private ann 5ms a: B:2"),
         ("/login", "5/m+5@/login 9B A:1 B:2"),
     ] {
         targets.split(' ').for_each(|target| assert_eq!(values(&table, target), expected, "{target}"));
