@@ -545,7 +545,9 @@ impl Resolved {
             // Skip the permission check if the administrator has configured this very path, and no untrusted user can
             // have put the file there.
             None if self.base.is_none() && self.last.controller().is_none() => return Ok(()),
-            None if is_published => self.base.as_ref().unwrap_or(&self.last).controller(),
+            // Check the directories above published files too. Otherwise a user who can rename them could move a
+            // directory there that only scrimp can enter.
+            None if self.purpose == Purpose::Publish => self.base.as_ref().unwrap_or(&self.last).controller(),
             None => return Ok(()),
         };
 
@@ -622,6 +624,16 @@ mod tests {
 
         assert_eq!(publish("v1", "x").unwrap_err().raw_os_error(), Some(Errno::LOOP.raw_os_error()));
         assert_eq!(publish("v1", "none").unwrap_err().kind(), ErrorKind::NotFound);
+    }
+
+    #[test]
+    fn closed_directory_that_another_user_can_rename_is_not_published() {
+        let top = tree();
+        let publish = || Resolved::new(&top.path().join("state"), Purpose::Publish);
+        publish().unwrap();
+
+        fs::set_permissions(top.path(), Permissions::from_mode(0o770)).unwrap();
+        assert!(is_refusal(&publish().unwrap_err()));
     }
 
     #[tokio::test]
