@@ -7,7 +7,7 @@ use scrimp_admin::view::{AppView, ErrorsView, RoutingView, WorkerView};
 use scrimp_config::{Sources, args};
 use serde::{Deserialize, Serialize};
 
-use super::{ExitReason, environment, print, print_table};
+use super::{ExitReason, environment, print, print_json, print_table};
 use crate::client::Client;
 use crate::table;
 
@@ -58,7 +58,7 @@ pub(super) async fn apps(args: &args::Show) -> Result<(), ExitReason> {
         workers: view.workers,
         routing: node.routing().await.map_err(anyhow::Error::new)?,
     };
-    print(&serde_json::to_string_pretty(&output).map_err(anyhow::Error::new)?)
+    print_json(&output)
 }
 
 pub(super) async fn errors(args: &args::Errors) -> Result<(), ExitReason> {
@@ -136,11 +136,7 @@ pub(super) fn show<T: Serialize>(
     view: &T,
     table: impl FnOnce(&T) -> String,
 ) -> Result<(), ExitReason> {
-    if args.json {
-        print(&serde_json::to_string_pretty(view).map_err(anyhow::Error::new)?)
-    } else {
-        print_table(&table(view))
-    }
+    if args.json { print_json(view) } else { print_table(&table(view)) }
 }
 
 /// Returns the client for queries about the cluster. If both a balancer and a backend run on this machine, it is for

@@ -14,7 +14,7 @@ use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
 use super::ask::{client, columns, show};
-use super::{ExitReason, colour, print, write_out};
+use super::{ExitReason, colour, print, print_json, write_out};
 use crate::client::{Client, ClientError};
 use crate::table;
 
@@ -125,7 +125,7 @@ pub(super) async fn events(args: &args::Events) -> Result<(), ExitReason> {
     }
 
     if args.show.json && !args.follow {
-        return print(&serde_json::to_string_pretty(&view).map_err(anyhow::Error::new)?);
+        return print_json(&view);
     }
 
     if !args.show.json {
@@ -136,7 +136,7 @@ pub(super) async fn events(args: &args::Events) -> Result<(), ExitReason> {
     loop {
         for event in &view.events {
             let line = if args.show.json {
-                serde_json::to_string(event).map_err(anyhow::Error::new)?
+                scrimp_report::log::escape_json(&serde_json::to_string(event).map_err(anyhow::Error::new)?)
             } else {
                 colour::for_stdout(&table::event(event))
             };

@@ -161,6 +161,12 @@ fn print(text: &str) -> Result<(), ExitReason> {
     }
 }
 
+/// Prints `view` as indented JSON that is safe for a terminal.
+fn print_json(view: &impl serde::Serialize) -> Result<(), ExitReason> {
+    let json = serde_json::to_string_pretty(view).map_err(anyhow::Error::new)?;
+    print(&scrimp_report::log::escape_json(&json))
+}
+
 /// Like [`print()`], for output of [`table`]. Adds colour if standard output is a terminal.
 fn print_table(text: &str) -> Result<(), ExitReason> {
     print(&colour::for_stdout(text))

@@ -679,11 +679,7 @@ fn span(seconds: u64) -> String {
 /// Replaces characters that control a terminal or change the direction of text by `?`: control characters other than
 /// line ends, and Unicode's direction marks.
 fn clean(text: &str) -> String {
-    let is_unsafe = |c: char| {
-        (c.is_control() && c != '\n')
-            || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-    };
-
+    let is_unsafe = |c: char| c != '\n' && scrimp_report::log::controls_terminal(c);
     text.chars().map(|c| if is_unsafe(c) { '?' } else { c }).collect()
 }
 

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::interval;
 
 use super::ask::client;
-use super::{ExitReason, colour, print, print_table};
+use super::{ExitReason, colour, print_json, print_table};
 use crate::client::Client;
 use crate::explain::explain_url;
 use crate::table;
@@ -170,7 +170,7 @@ pub(super) async fn run(args: &args::Show) -> Result<(), ExitReason> {
     let view = overview(&node).await?;
 
     if args.json {
-        return print(&serde_json::to_string_pretty(&view).map_err(anyhow::Error::new)?);
+        return print_json(&view);
     }
     if !stdin().is_terminal() || !stdout().is_terminal() {
         return print_table(&table::top(&view, &Choice::default(), table::UNLIMITED_WIDTH, usize::MAX));

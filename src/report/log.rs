@@ -234,7 +234,7 @@ where
         .with_writer(writer);
 
     Ok(match look {
-        Look::Json => Box::new(builder.json().flatten_event(true).finish().with(filter)),
+        Look::Json => Box::new(builder.map_writer(EscapingJson).json().flatten_event(true).finish().with(filter)),
         Look::Journal => {
             let lines = Lines::default().without_time().with_level(false);
             Box::new(builder.fmt_fields(fields()).event_format(TextLines::new(lines, true)).finish().with(filter))
@@ -281,12 +281,54 @@ pub fn escape(text: &str) -> String {
     escaped
 }
 
+/// Returns whether a terminal obeys `c` instead of showing it: a control character, a line separator or a direction mark.
+#[must_use]
+pub fn controls_terminal(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Returns `json` with the same values, but safe to show on a terminal. JSON itself escapes only ASCII's control
+/// characters below the space, so the others that [control a terminal](controls_terminal) get an escape here.
+#[must_use]
+pub fn escape_json(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for c in json.chars() {
+        if c > ' ' && controls_terminal(c) {
+            // Ignore the result: a write to a string cannot fail.
+            let _ = write!(escaped, "\\u{:04x}", u32::from(c));
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
+
+/// A writer of JSON lines that applies [`escape_json`]. The subscriber writes each line with one call.
+struct EscapingJson<W>(W);
+
+impl<'a, W: MakeWriter<'a>> MakeWriter<'a> for EscapingJson<W> {
+    type Writer = EscapingJson<W::Writer>;
+
+    fn make_writer(&'a self) -> Self::Writer {
+        EscapingJson(self.0.make_writer())
+    }
+}
+
+impl<W: io::Write> io::Write for EscapingJson<W> {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.0.write_all(escape_json(&String::from_utf8_lossy(line)).as_bytes())?;
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
 impl<W: fmt::Write> fmt::Write for Escaping<'_, W> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         for c in text.chars() {
-            let must_escape = c.is_control()
-                || matches!(c, '\u{2028}' | '\u{2029}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-            if must_escape { write!(self.0, "{}", c.escape_default())? } else { self.0.write_char(c)? }
+            if controls_terminal(c) { write!(self.0, "{}", c.escape_default())? } else { self.0.write_char(c)? }
         }
         Ok(())
     }
@@ -417,9 +459,7 @@ mod tests {
             let text = logged(look, "info", all);
             assert_eq!(text.lines().count(), 2, "{look:?}: {text:?}");
             assert!(!text.contains("\u{1b}[2J") && !text.contains('\r'), "{look:?}: {text:?}");
-            if look != Look::Json {
-                assert!(!text.contains('\u{9b}') && !text.contains('\u{202e}'), "{look:?}: {text:?}");
-            }
+            assert!(!text.contains('\u{9b}') && !text.contains('\u{202e}'), "{look:?}: {text:?}");
             assert!(text.contains("x\\n2027"), "{look:?}: {text:?}");
         }
     }

@@ -172,6 +172,18 @@ fn fetch_passes_no_value_of_the_client_in_a_header_of_the_proxy() {
 }
 
 #[test]
+fn json_of_a_failed_request_cannot_control_a_terminal() {
+    let blog = Blog::start("", "cache=1h");
+    blog.answer_with("500 Broken");
+    blog.get("/a\u{9b}2J", "");
+
+    let admin = format!("unix:{}", blog.site.lb.socket.display());
+    let errors = || run(&["errors", "--json", "--admin", &admin]).1;
+    eventually("the request is listed", || errors().contains("2J"));
+    assert!(errors().contains(r"/a\u009b2J"), "{:?}", errors());
+}
+
+#[test]
 fn hits_get_rules_conditions_and_compression_and_are_counted() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let keys =

@@ -207,7 +207,7 @@ fn put_text(out: &mut Vec<u8>, name: &str, text: &[u8]) {
         for c in String::from_utf8_lossy(text).chars() {
             match c {
                 '"' | '\\' => put(out, format_args!("\\{c}")),
-                _ if c.is_control() => put(out, format_args!("\\u{:04x}", u32::from(c))),
+                _ if scrimp_report::log::controls_terminal(c) => put(out, format_args!("\\u{:04x}", u32::from(c))),
                 _ => put(out, format_args!("{c}")),
             }
         }
