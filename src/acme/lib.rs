@@ -63,6 +63,7 @@ use keys::KeySource;
 use order::{OrderError, Session, Window};
 use redirects::{Redirects, TlsCheck};
 use rotation::Rotation;
+use scrimp_model::alert::Awaited;
 use scrimp_model::certificate::{CertificateName, Managed};
 use scrimp_model::document::{DocumentDigest, Documents};
 use scrimp_model::key::ClusterKey;
@@ -569,7 +570,7 @@ fn set_problems(reports: &[CertificateReport], now: SystemTime) {
     const AUTOMATIC_HTTPS: Kind = Kind::new("automatic-https", Alerting::Shared("certificate"));
 
     AUTOMATIC_HTTPS.set(reports.iter().filter_map(|report| {
-        let problem = report.to_problem()?;
+        let problem = report.to_problem()?.awaits(Awaited::Certificate(report.names.join(", ").into()));
         let is_overdue = report.state.renews().is_some_and(|at| at.get() < now);
         Some(if is_overdue { problem.logged_again_with_text() } else { problem })
     }));

@@ -4,6 +4,7 @@
 //! The server sends these as JSON. The commands in `scrimp-cli`, such as `scrimp status`, read and print them.
 
 mod address;
+mod alerts;
 mod bind;
 mod config_files;
 pub mod explain;
@@ -43,7 +44,7 @@ use scrimp_model::pool::Pools;
 use scrimp_report::balancers::Balancers;
 use scrimp_report::failover::{FailoverCounters, FailoverReport};
 use scrimp_report::problem::{Alerting, Board, Kind};
-use scrimp_report::requests::{BackendRequest, RemovalRequest};
+use scrimp_report::requests::{BackendRequest, ForgetRequest, RemovalRequest};
 use scrimp_report::{
     CertificateReport, ConfigReport, GenerateCounters, GenerateReport, GossipCounters, HttpsCounters, JoinReport,
     KeyReport, ListReport, ListenReport, LocalAppReport, NoticeReport, ProgramsReport, ProxyCounters, SeedCounters,
@@ -163,6 +164,8 @@ pub struct Sources {
     pub invitations: Option<mpsc::Sender<InvitationRequest>>,
     /// Receives requests to remove backends, if this node is a balancer.
     pub removals: Option<mpsc::Sender<RemovalRequest>>,
+    /// Receives requests to end an alert, if this node is a balancer.
+    pub alerts: Option<mpsc::Sender<ForgetRequest>>,
 }
 
 /// The server with its bound sockets. It accepts connections after [`Admin::serve`] is called.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use scrimp_model::alert::Awaited;
 use scrimp_model::name::AppName;
 use scrimp_model::outlier::{Outlier, Severity};
 use scrimp_model::pool::Pools;
@@ -32,7 +33,11 @@ pub(super) fn set_problems(board: &Board, pools: &Pools, sites: &[Site<'_>]) {
             format!("{subject}{site} is ejected: {}", outlier.reason)
         };
         let remedy = format!("read the application's log on {node}");
-        Some(Problem::new(&subject, text).with_remedy(remedy).alerts_as(format_args!("{app} of {node}")))
+
+        // A backend from service discovery is not a member, and may leave its list at any time. So do not wait for it.
+        let is_member = pools.node_addresses.contains_key(&endpoint.node);
+        let problem = Problem::new(&subject, text).with_remedy(remedy).alerts_as(format_args!("{app} of {node}"));
+        Some(problem.awaits(is_member.then(|| Awaited::Backend(node.clone()))))
     });
 
     board.set(BACKEND_ERRORS, backends);

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use scrimp_judge::DEADLINE;
 use scrimp_model::Failure;
-use scrimp_model::alert::Harm;
+use scrimp_model::alert::{Awaited, Harm};
 use scrimp_model::app::{AppState, Transport};
 use scrimp_model::backend::{BackendHealth, ConnectFailure};
 use scrimp_model::certificate::covers;
@@ -169,7 +169,9 @@ fn update(sources: &Sources, now: SystemTime) {
 
     if let Some(balancers) = &sources.balancers {
         settings::set(board, &sources.node.name, balancers);
-        reported_nodes.extend(workers::set(board, &roster));
+    }
+    if let Some(pools) = &sources.pools {
+        reported_nodes.extend(workers::set(board, &roster, &pools.get().workers, Instant::now()));
     }
     vanished::set(board, sources.node.role, &roster, &reported_nodes);
     board.set(DUPLICATE_NAME, duplicate_names(&roster));
@@ -345,10 +347,12 @@ fn set_refused(board: &Board, roster: &Roster, pools: &Pools) {
         let needs_upgrade = *remedy == scrimp_model::pool::UPGRADE_HINT;
         let reason = if needs_upgrade { format!("{reason}{}", versions_suffix(roster, *node)) } else { reason.clone() };
 
+        let machine = roster.members.iter().find(|member| member.id == *node).and_then(|member| member.name.clone());
         let feedback = OfferProblem::Refused(app.clone(), Failure::new(&reason, *remedy).into());
         Problem::new(&subject, format!("application {subject} is not served in full: {reason}"))
             .with_remedy(*remedy)
             .alerts_as(app)
+            .awaits(machine.map(Awaited::Backend))
             .with_impact(Impact::Offer(*node, feedback))
     };
 
@@ -481,9 +485,13 @@ fn failing(pools: &Pools, sites: &[sites::Site<'_>], now: Instant) -> Vec<Proble
     let failed: BTreeMap<_, _> = pools.endpoints.iter().filter(|(_, endpoint)| has_failed(endpoint)).collect();
     let problems = failed.into_iter().map(|(key @ (app, address), endpoint)| {
         let site = sites.iter().find(|site| site.has(app, &endpoint.node_name));
+        let site = site.map_or_else(|| format!("application {app}"), |site| site.route.site_name());
         let subject = format!("{app} of {} at {}", endpoint.node_name, endpoint.shown_address(*address));
+
+        // This problem also ends when clients stop trying, so only a response shows a recovery.
         Problem::new(&subject, format!("{subject} has failed all requests of the last minute"))
-            .alerts_as(site.map_or_else(|| format!("application {app}"), |site| site.route.site_name()))
+            .alerts_as(&site)
+            .awaits(Awaited::Response(site.into()))
             .quoted(is_reported_by_judge(pools, key, &endpoint.node_name))
             .with_remedy("check that the application speaks the protocol of its [[app]], and read this balancer's log")
     });
@@ -531,7 +539,7 @@ fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec
         }
     };
 
-    routes.filter_map(problem).collect()
+    routes.filter_map(|route| Some(problem(route)?.awaits(Awaited::site(route.site_name())))).collect()
 }
 
 /// Whether one of the certificates covers `domain`, or may cover it.

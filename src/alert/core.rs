@@ -3,6 +3,8 @@
 //! - Any balancer raises an alert when a subject has had a problem for the duration of the setting `after`. Any
 //!   balancer ends the alert when no balancer has had that problem for `after`. Both steps are recorded in the shared
 //!   [`Ledger`], so they survive a crash of the sender.
+//! - A recovery also needs [`Evidence`]: the thing that the alert waits for ([`Awaited`]) must be there. While it is missing,
+//!   the alert stays open and the status shows it. Only the user can end such an alert, and no message is sent for that.
 //! - If a problem returns within `after`, the durations of its occurrences add up.
 //! - A balancer that has lost all other balancers, and reaches no backend on another machine, may itself be cut off
 //!   from the network. Until it has reached the webhook, it counts only the problems of its own parts.
@@ -16,12 +18,13 @@ mod simulation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use scrimp_model::alert::{ALERTS_MAX, Alert, AlertState, Ledger, MESSAGES_PER_HOUR, News, SiteName, Subject};
+use scrimp_model::alert::{ALERTS_MAX, Alert, AlertId, AlertState, Awaited, Ledger, MESSAGES_PER_HOUR, News, Subject};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::member::NodeId;
 use scrimp_model::name::NodeName;
 use scrimp_report::problem::Finding;
 
+use crate::evidence::Evidence;
 use crate::message::Message;
 
 /// Timeout of one request to the webhook.
@@ -45,6 +48,10 @@ const UPDATE_GAP_MAX: Duration = Duration::from_secs(10);
 /// route of a dead site expires only 60 s after its last backend has left, so a route that disappears sooner was
 /// removed or renamed on purpose.
 const ROUTE_LOST_AFTER: Duration = Duration::from_secs(50);
+
+/// Time for which a thing must stay [`Evidence::Retired`] before its alert ends. A machine that starts lists its workers
+/// only once they run, so they look deleted for a moment.
+const RETIRED_AFTER: Duration = Duration::from_secs(5);
 
 /// Backoff between the retries of a failed post.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(5));
@@ -91,6 +98,8 @@ pub(crate) struct View {
     pub(crate) after: Duration,
     /// Whether this balancer has a webhook and is not stopping.
     pub(crate) can_send: bool,
+    /// Whether this balancer has a webhook, or knows one that has.
+    pub(crate) has_sender: bool,
     /// The uptime at which a probe last reached the webhook.
     pub(crate) webhook_reached: Option<Duration>,
     /// Whether a backend on another machine responds to this balancer.
@@ -98,10 +107,8 @@ pub(crate) struct View {
     pub(crate) is_ready: bool,
     /// The problems that this balancer currently reports in its status, limited to the kinds that can cause an alert.
     pub(crate) findings: Vec<Finding>,
-    /// The sites for which this balancer has a backend.
-    pub(crate) served: BTreeSet<SiteName>,
-    /// The sites that the user has just deleted.
-    pub(crate) deleted: BTreeSet<SiteName>,
+    /// The evidence about each site, backend, worker and automatic certificate that this balancer knows.
+    pub(crate) evidence: BTreeMap<Awaited, Evidence>,
     pub(crate) peers: Vec<Peer>,
 }
 
@@ -116,6 +123,8 @@ struct Ongoing {
     /// The descriptions of the problems, for the text of the alert. Omits problems that are so new that they may still
     /// be transient.
     sentences: Vec<String>,
+    /// The thing that the first of the problems waits for.
+    awaited: Awaited,
 }
 
 /// A subject whose problems have ended recently. If they return within the setting `after`, their durations add up.
@@ -132,10 +141,16 @@ struct Break {
 struct LastSeen {
     /// The last time at which any balancer saw the problem that the alert is about.
     present: Duration,
-    /// The last time at which the site or balancer that the alert is about was present in the cluster.
-    existing: Duration,
-    /// The last time at which the site or balancer that the alert is about was absent from the cluster.
+    /// The last time at which the thing that the alert waits for was not [`Evidence::Seen`].
     missing: Duration,
+    /// The last time at which that thing was not [`Evidence::Retired`].
+    wanted: Duration,
+    /// Whether this process has seen the problem itself, so that it can tell when the problem is over.
+    is_witness: bool,
+    /// Whether the site has responded since `present`: see [`Awaited::Response`].
+    has_responded: bool,
+    /// Whether the alert is open only for lack of evidence: no balancer sees its problem any more.
+    is_unresolved: bool,
 }
 
 /// The messages that are due but not sent yet.
@@ -239,6 +254,24 @@ impl Core {
         self.is_cut_off
     }
 
+    /// Returns the open alerts whose problem has disappeared without a recovery. The status must show them.
+    pub(crate) fn unresolved(&self) -> impl Iterator<Item = &Alert> {
+        let is_unresolved = |alert: &&Alert| self.open.get(&alert.subject).is_some_and(|last| last.is_unresolved);
+        self.state.ledger.alerts().iter().filter(is_unresolved)
+    }
+
+    /// Ends the [unresolved](Core::unresolved) alerts with this `id` without a message, and returns their subject. Returns
+    /// `None` if there are none.
+    pub(crate) fn forget(&mut self, id: AlertId) -> Option<Subject> {
+        let subjects = self.unresolved().map(|alert| alert.subject.clone());
+        let mut subjects: Vec<_> = subjects.filter(|subject| subject.id() == id).collect();
+
+        for subject in &subjects {
+            self.state.ledger.forget(subject);
+        }
+        subjects.pop()
+    }
+
     /// Forgets the failed posts, so that the next one is made at once.
     pub(crate) fn reset_backoff(&mut self) {
         self.failures = 0;
@@ -267,6 +300,9 @@ impl Core {
         self.state.present = self.subjects_with_problems(has_overflow);
         self.state.hears = view.peers.iter().map(|peer| peer.id).collect();
         self.end_alerts(view);
+        if !view.has_sender {
+            self.drop_unsent();
+        }
         self.track_waiting(uptime);
 
         // The balancer with the lowest rank sends the alerts. Raise this one's rank after repeated failed posts, or if
@@ -348,13 +384,13 @@ impl Core {
 
         // A problem that continues, or returns after a short break, keeps the time that it has already lasted.
         let mut earlier = std::mem::take(&mut self.ongoing);
-        for Finding { subject, sentence, is_tentative } in &view.findings {
+        for Finding { subject, awaited, sentence, is_tentative } in &view.findings {
             let (since, lasted) = match earlier.remove(subject) {
                 Some(ongoing) => (ongoing.since, ongoing.lasted),
                 None => (uptime, self.breaks.remove(subject).map_or(Duration::ZERO, |gap| gap.lasted)),
             };
 
-            let first = Ongoing { since, lasted, sentences: Vec::new() };
+            let first = Ongoing { since, lasted, sentences: Vec::new(), awaited: awaited.clone() };
             let ongoing = self.ongoing.entry(subject.clone()).or_insert(first);
             if !is_tentative {
                 ongoing.sentences.push(sentence.clone());
@@ -362,13 +398,13 @@ impl Core {
         }
 
         // The problems that remain in `earlier` have disappeared since the last update. If that is only because a
-        // site's route has expired, the site is still down, so keep its problem until it has caused an alert.
+        // site's route or the problem of a lost worker has expired, keep the problem until it has caused an alert.
         for (subject, ongoing) in earlier {
-            let is_missing = |name| !view.served.contains(name) && !view.deleted.contains(name);
-            let has_lost_its_route = matches!(&subject, Subject::Site(name, _) if is_missing(name))
+            let is_still_missing = matches!(ongoing.awaited, Awaited::Site(_) | Awaited::Worker(..))
+                && view.evidence_of(&ongoing.awaited) == Evidence::Missing
                 && uptime >= ongoing.since + ROUTE_LOST_AFTER
                 && !self.has_open_alert(&subject);
-            if has_lost_its_route {
+            if is_still_missing {
                 self.ongoing.insert(subject, ongoing);
             } else if self.breaks.len() < BREAKS_MAX {
                 self.breaks.insert(subject, Break { since: previous_update, lasted: ongoing.lasted });
@@ -394,57 +430,101 @@ impl Core {
         let needs_alert = |(subject, ongoing): &(&Subject, &Ongoing)| {
             ongoing.lasted >= view.after && !ongoing.sentences.is_empty() && !self.has_open_alert(subject)
         };
-        let new = self.ongoing.iter().filter(needs_alert);
-        let new: Vec<_> = new.map(|(subject, ongoing)| (subject.clone(), ongoing.sentences.join("; "))).collect();
+        let describe = |(subject, ongoing): (&Subject, &Ongoing)| {
+            (subject.clone(), ongoing.sentences.join("; "), ongoing.awaited.clone())
+        };
+        let new: Vec<_> = self.ongoing.iter().filter(needs_alert).map(describe).collect();
 
         let mut left_out = Vec::new();
-        for (subject, text) in new {
+        for (subject, text, awaited) in new {
             let limit = if subject.is_outage() { OUTAGES_MAX } else { RAISED_MAX };
             if self.state.ledger.get(&subject).is_none() && self.state.ledger.alerts().len() >= limit {
                 left_out.push(subject.to_string());
             } else {
-                self.raise(subject, &text, view);
+                self.raise(subject, &text, awaited, view);
             }
         }
 
         let has_overflow = !left_out.is_empty();
         if has_overflow && !self.has_open_alert(&overflow()) {
-            self.raise(overflow(), &left_out.join(", "), view);
+            self.raise(overflow(), &left_out.join(", "), Awaited::Observer(self.name.clone()), view);
         }
         has_overflow
     }
 
-    fn raise(&mut self, subject: Subject, text: &str, view: &View) {
+    fn raise(&mut self, subject: Subject, text: &str, awaited: Awaited, view: &View) {
         let ready = view.ready(&self.name);
         let text = format!("{text} (seen by {})", self.name).into();
-        self.state.ledger.raise(subject, text, &ready, self.random.u32(..));
+        self.state.ledger.raise(subject, text, awaited, &ready, self.random.u32(..));
     }
 
-    /// Whether the subject of an alert exists, which it must before the alert can be resolved. The mere absence of a
-    /// problem proves no recovery: the problems of a dead machine also disappear when the cluster forgets the machine,
-    /// or when this balancer restarts.
-    fn exists(&self, alert: &Alert, view: &View) -> bool {
+    /// Returns what this balancer knows about the thing that `alert` waits for.
+    fn evidence(&self, alert: &Alert, last: &LastSeen, view: &View) -> Evidence {
         let is_running = |name: &NodeName| *name == self.name || view.peers.iter().any(|peer| peer.name == *name);
+        let ready = view.ready(&self.name);
+        let is_replaced = ready.iter().any(|name| !alert.was_ready(name));
 
-        match &alert.subject {
-            // Treat a site as missing while it has an outage. Its lesser problems may disappear during the outage, and
-            // their alerts must not be resolved because of that.
-            Subject::Site(name, _) => {
-                let mut outages = self.ongoing.keys().filter(|other| other.is_outage());
-                view.served.contains(name)
-                    && !outages.any(|other| matches!(other, Subject::Site(site, _) if site == name))
+        // Only a balancer itself can see that one of its parts has recovered. Its replacement has other parts.
+        if matches!(&alert.subject, Subject::Part(_, name) if !is_running(name)) {
+            return if is_replaced { Evidence::Retired } else { Evidence::Missing };
+        }
+
+        let seen_if = |is_seen| if is_seen { Evidence::Seen } else { Evidence::Missing };
+        match alert.awaited() {
+            Some(Awaited::Balancer(name)) => seen_if(ready.contains(&&name) || is_replaced),
+            Some(Awaited::Observer(name)) => seen_if(last.is_witness || is_running(&name) || is_replaced),
+            Some(Awaited::Response(site)) => match view.evidence_of(&Awaited::Site(site)) {
+                Evidence::Seen => seen_if(last.has_responded),
+                other => other,
+            },
+            // A certificate is needed as long as a route has its name. Without an outage, a route ends only if the user
+            // changes its site.
+            Some(certificate @ Awaited::Certificate(_)) if !view.evidence.contains_key(&certificate) => {
+                let has_outage = self.state.ledger.alerts().iter().any(|other| other.subject.is_outage());
+                if has_outage { Evidence::Missing } else { Evidence::Retired }
             }
-            // The alert about an unresponsive balancer can also be resolved by a replacement: any balancer that has
-            // become ready since the alert was raised.
-            Subject::Balancer(name) => {
-                is_running(name) || view.ready(&self.name).iter().any(|name| !alert.was_ready(name))
-            }
-            Subject::Part(_, name) => is_running(name),
-            Subject::Shared(_) => true,
+            Some(other) => view.evidence_of(&other),
+            None => Evidence::Missing,
         }
     }
 
-    /// Ends the alerts whose subjects have recovered, and forgets those whose subjects have been missing for too long.
+    /// Whether `alert` waits for a site that has an outage now. The site's lesser problems may disappear during the
+    /// outage, and their alerts must not be resolved because of that.
+    fn is_hidden_by_outage(&self, alert: &Alert) -> bool {
+        let Some(Awaited::Site(name) | Awaited::Response(name)) = alert.awaited() else { return false };
+        let mut outages = self.ongoing.keys().filter(|other| other.is_outage());
+        outages.any(|other| matches!(other, Subject::Site(site, _) if *site == name))
+    }
+
+    /// Updates the observations about an open alert.
+    fn observe(&self, alert: &Alert, last: &mut LastSeen, view: &View) {
+        let uptime = view.now.uptime;
+        let subject = &alert.subject;
+
+        let is_found_here = self.ongoing.contains_key(subject);
+        let is_found = is_found_here
+            || self.is_hidden_by_outage(alert)
+            || view.peer_states().any(|state| state.present.contains(subject));
+        last.is_witness |= is_found_here;
+        if is_found || self.state.present.contains(subject) || self.misses_a_balancer(view) {
+            last.present = uptime;
+            last.has_responded = false;
+        }
+        if let Some(response @ Awaited::Response(_)) = alert.awaited() {
+            last.has_responded |= view.evidence_of(&response) == Evidence::Seen;
+        }
+
+        let evidence = self.evidence(alert, last, view);
+        last.is_unresolved = evidence == Evidence::Missing && !is_found;
+        if evidence != Evidence::Seen {
+            last.missing = uptime;
+        }
+        if evidence != Evidence::Retired {
+            last.wanted = uptime;
+        }
+    }
+
+    /// Ends the alerts whose subjects have recovered, and forgets those whose subjects the user has retired.
     fn end_alerts(&mut self, view: &View) {
         let uptime = view.now.uptime;
         let mut last_seen = std::mem::take(&mut self.open);
@@ -452,32 +532,30 @@ impl Core {
 
         for alert in open {
             let subject = &alert.subject;
-            let first = LastSeen { present: uptime, existing: uptime, missing: uptime };
-            let mut last = last_seen.remove(subject).unwrap_or(first);
-
-            let has_problem =
-                self.state.present.contains(subject) || view.peer_states().any(|state| state.present.contains(subject));
-            if has_problem || self.misses_a_balancer(view) {
-                last.present = uptime;
-            }
-            if self.exists(&alert, view) {
-                last.existing = uptime;
-            } else {
-                last.missing = uptime;
-            }
+            let mut last = last_seen.remove(subject).unwrap_or_else(|| LastSeen::new(uptime));
+            self.observe(&alert, &mut last, view);
 
             // A peer reports that it sees an alert's problem only after it has learned of the alert. So conclude that
             // no peer sees the problem only once all peers know the alert, or after a timeout.
             let is_overdue = uptime >= last.present + view.after + PEER_TIMEOUT;
             let is_gone = is_overdue || view.peers.iter().all(|peer| peer.knows(&alert));
-            let has_recovered = is_gone && uptime >= last.present.max(last.missing) + view.after;
-            if has_recovered {
+            if is_gone && uptime >= last.present.max(last.missing) + view.after {
                 self.state.ledger.end(subject);
-            } else if is_overdue && alert.due().is_none() && uptime >= last.existing + kept_while_missing(subject) {
+            } else if is_gone && uptime >= last.present.max(last.wanted) + RETIRED_AFTER {
                 self.state.ledger.forget(subject);
             } else {
                 self.open.insert(alert.subject, last);
             }
+        }
+    }
+
+    /// Drops the alerts that have ended before they were announced. Without a webhook they would fill the ledger.
+    fn drop_unsent(&mut self) {
+        let unsent = self.due().filter(|(alert, news)| alert.is_over() && *news == News::Problem);
+        let subjects: Vec<Subject> = unsent.map(|(alert, _)| alert.subject.clone()).collect();
+
+        for subject in &subjects {
+            self.state.ledger.forget(subject);
         }
     }
 
@@ -551,7 +629,24 @@ impl Core {
     }
 }
 
+impl LastSeen {
+    fn new(uptime: Duration) -> Self {
+        Self {
+            present: uptime,
+            missing: uptime,
+            wanted: uptime,
+            is_witness: false,
+            has_responded: false,
+            is_unresolved: false,
+        }
+    }
+}
+
 impl View {
+    fn evidence_of(&self, awaited: &Awaited) -> Evidence {
+        self.evidence.get(awaited).copied().unwrap_or(Evidence::Missing)
+    }
+
     /// Returns the alert states that have arrived from the peers.
     fn peer_states(&self) -> impl Iterator<Item = &AlertState> {
         self.peers.iter().filter_map(|peer| peer.state.as_ref())
@@ -574,10 +669,4 @@ impl Peer {
 /// alerts is full.
 fn overflow() -> Subject {
     Subject::Shared("further problems".to_owned().into())
-}
-
-/// Returns how long an alert is kept while its subject does not exist. After that, the alert is dropped without a
-/// message.
-fn kept_while_missing(subject: &Subject) -> Duration {
-    Duration::from_hours(if matches!(subject, Subject::Site(..)) { 7 * 24 } else { 1 })
 }

@@ -1,26 +1,29 @@
 //! Does the I/O for the alerting state machine (`Core`). Feeds it this balancer's problems and the other balancers'
 //! states, shares and saves its list of alerts (the ledger), and posts its messages to the webhook.
 
+use std::collections::BTreeMap;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use scrimp_model::alert::{AlertState, Ledger};
+use scrimp_model::alert::{Alert, AlertState, Awaited, Ledger};
 use scrimp_model::member::{NodeId, Roster};
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_model::pool::Pools;
+use scrimp_report::CertificateReport;
 use scrimp_report::balancers::{Balancers, OtherBalancer};
 use scrimp_report::problem::{self, Alerting, Kind, Problem};
+use scrimp_report::requests::ForgetRequest;
 use scrimp_sys::state_file::StateFile;
-use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use crate::core::{Core, Now, Peer, View};
+use crate::evidence::{self, Evidence};
 use crate::message::Message;
 use crate::probe::Probe;
 use crate::settings::{Settings, Webhook};
@@ -28,6 +31,10 @@ use crate::webhook;
 
 /// The problem that the webhook is unreachable, or has not accepted a message that is still due.
 const WEBHOOK: Kind = Kind::new("alert-webhook", Alerting::Never);
+
+/// The problem that an alert is open although its problem has disappeared, because no recovery was seen. It is delayed,
+/// because the problems follow a change of the pools only after a moment.
+const UNRESOLVED: Kind = Kind::new("unresolved-alert", Alerting::Never).shown_after(Duration::from_secs(1));
 
 /// Interval at which the alerting state machine is updated while there is a problem or an alert.
 const BUSY_INTERVAL: Duration = Duration::from_millis(250);
@@ -64,6 +71,8 @@ pub struct Inputs {
     pub roster: watch::Receiver<Arc<Roster>>,
     /// The pools of this balancer.
     pub pools: watch::Receiver<Arc<Pools>>,
+    /// The state of the automatic certificates. `None` without automatic HTTPS.
+    pub certificates: Option<watch::Receiver<Arc<Vec<CertificateReport>>>>,
     /// The file in which the known alerts are saved, so that they survive a restart or an upgrade.
     pub file: StateFile,
     /// Cancelled when the graceful shutdown begins. From then on, another balancer sends the alerts.
@@ -71,8 +80,8 @@ pub struct Inputs {
 }
 
 /// Sends alerts until `closed` is cancelled. Then it finishes the webhook request in flight within 10 s, and saves the
-/// known alerts within 5 s. While no balancer has a webhook, it does nothing.
-pub async fn run(inputs: Inputs, closed: CancellationToken) {
+/// known alerts within 5 s. Without a webhook it still tracks the alerts, for the status.
+pub async fn run(inputs: Inputs, mut requests: mpsc::Receiver<ForgetRequest>, closed: CancellationToken) {
     let mut settings = inputs.settings.clone();
     let mut others = inputs.balancers.others();
     let stopping = inputs.stopping.clone();
@@ -85,11 +94,12 @@ pub async fn run(inputs: Inputs, closed: CancellationToken) {
     loop {
         let is_stopping = stopping.is_cancelled();
         let was_cut_off = driver.core.is_cut_off();
-        let next = driver.update(&others.get_and_update(), &probe);
+        let pause = driver.update(&others.get_and_update(), &probe);
         if driver.core.is_cut_off() && !was_cut_off {
             probe.schedule(Duration::ZERO);
         }
         driver.show_problem(&probe);
+        UNRESOLVED.set(driver.core.unresolved().map(unresolved));
 
         tokio::select! {
             biased;
@@ -98,11 +108,12 @@ pub async fn run(inputs: Inputs, closed: CancellationToken) {
                 driver.core.reset_backoff();
                 probe.configure(settings.get_and_update());
             }
+            Some(request) = requests.recv() => driver.forget(request),
             () = driver.finish_post() => {}
             () = probe.finish() => {}
             () = stopping.cancelled(), if !is_stopping => {}
             Ok(()) = others.changed() => {}
-            () = sleep_until(next) => {}
+            () = sleep(pause) => {}
         }
     }
 
@@ -134,6 +145,23 @@ pub async fn hand_over(balancers: &Balancers) {
         }
     };
     let _ = timeout(HAND_OVER_TIMEOUT, wait).await;
+}
+
+/// Returns the problem that shows an open alert for which no recovery was seen.
+fn unresolved(alert: &Alert) -> Problem {
+    let cause = match alert.awaited() {
+        Some(Awaited::Site(site)) => format!("{site} has no backend"),
+        Some(Awaited::Response(_)) => "it has responded to no request since".to_owned(),
+        Some(Awaited::Worker(name, node)) => format!("no machine runs the worker {name}, as {node} did"),
+        Some(Awaited::Backend(node)) => format!("{node} is gone"),
+        Some(Awaited::Certificate(_)) => "it has not been issued".to_owned(),
+        Some(Awaited::Balancer(node) | Awaited::Observer(node)) => format!("balancer {node} is gone or not ready"),
+        None => "a newer version has raised it".to_owned(),
+    };
+
+    let subject = &alert.subject;
+    Problem::new(subject, format!("the alert about {subject} is still open: {cause}"))
+        .with_remedy(format!("repair it, or run `scrimp alert --forget {}` if it is gone for good", subject.id()))
 }
 
 fn state_of(other: &OtherBalancer) -> Option<&AlertState> {
@@ -170,17 +198,11 @@ impl Driver {
     }
 
     /// Updates the alerting state machine, shares its state with the other balancers, and starts a webhook request if a
-    /// message is due. Returns the time of the next update, or `None` if no balancer has a webhook.
-    fn update(&mut self, others: &[OtherBalancer], probe: &Probe) -> Option<Instant> {
+    /// message is due. Returns the time until the next update.
+    fn update(&mut self, others: &[OtherBalancer], probe: &Probe) -> Duration {
         let Settings { webhook, after, .. } = self.inputs.settings.get();
-
-        // A balancer without a webhook still shares its alerts with the other balancers, as long as one of them has a
-        // webhook to send them to.
-        let can_another_send = others.iter().filter_map(state_of).any(|state| state.rank.is_some());
-        if webhook.is_none() && !can_another_send {
-            self.inputs.balancers.publish(|state| state.alerts = None);
+        if webhook.is_none() {
             self.post_error = None;
-            return None;
         }
 
         // Merge the alerts of the process that this one replaces, and of balancers that are gone. They may have sent
@@ -201,7 +223,20 @@ impl Driver {
         if let Some((message, webhook)) = message.zip(webhook) {
             self.start_post(message, webhook);
         }
-        Some(Instant::now() + if self.core.is_idle() { IDLE_INTERVAL } else { BUSY_INTERVAL })
+        if self.core.is_idle() { IDLE_INTERVAL } else { BUSY_INTERVAL }
+    }
+
+    /// Handles `scrimp alert --forget`. The next update saves the change, and shares it with the other balancers.
+    fn forget(&mut self, ForgetRequest { id, reply }: ForgetRequest) {
+        let outcome = match self.core.forget(id) {
+            Some(subject) => Ok(format!("the alert about {subject} has ended without a recovery")),
+            None => Err(format!("no alert {id} is waiting for a recovery: `scrimp status` shows the IDs")),
+        };
+
+        if let Ok(message) = &outcome {
+            info!("{message}");
+        }
+        let _ = reply.send(outcome);
     }
 
     /// Reports in the node's status whether the alert webhook is failing. Shows the error from sending an alert if
@@ -216,7 +251,7 @@ impl Driver {
     }
 
     fn view(&self, others: &[OtherBalancer], after: Duration, has_webhook: bool, probe: &Probe) -> View {
-        let Inputs { name, balancers, pools, stopping, .. } = &self.inputs;
+        let Inputs { name, balancers, stopping, .. } = &self.inputs;
         let peer = |other: &OtherBalancer| Peer {
             name: other.name.clone(),
             id: other.id,
@@ -224,23 +259,29 @@ impl Driver {
             state: state_of(other).cloned(),
         };
 
-        let pools = pools.get();
-        let sites = pools.routes.iter().map(|route| (route.site_name(), &route.pool));
-        let internal = pools.internal.iter().map(|(app, pool)| (format!("application {app}"), pool));
-        let served = sites.chain(internal).filter(|(_, pool)| !pool.backends.is_empty());
-
         View {
             now: self.now(),
             after,
             can_send: has_webhook && !stopping.is_cancelled(),
+            has_sender: has_webhook || others.iter().filter_map(state_of).any(|state| state.rank.is_some()),
             webhook_reached: probe.reached.map(|at| at.saturating_duration_since(self.started)),
             reaches_remote_backend: self.inputs.roster.get().reaches_remote_backend(),
             is_ready: balancers.own().get().readiness.is_ready(),
             findings: problem::board().findings(name, Instant::now()),
-            served: served.map(|(name, _)| name.into()).collect(),
-            deleted: pools.deleted_sites.keys().map(|name| name.clone().into()).collect(),
+            evidence: self.evidence(),
             peers: others.iter().filter(|other| other.is_present()).map(peer).collect(),
         }
+    }
+
+    /// Collects the evidence of recoveries. Skips that work while there is neither a problem nor an alert.
+    fn evidence(&self) -> BTreeMap<Awaited, Evidence> {
+        if self.core.is_idle() {
+            return BTreeMap::new();
+        }
+
+        let Inputs { roster, pools, certificates, .. } = &self.inputs;
+        let certificates = certificates.as_ref().map(|reports| reports.get().to_vec()).unwrap_or_default();
+        evidence::collect(&roster.get(), &pools.get(), &certificates, Instant::now())
     }
 
     fn start_post(&mut self, message: Message, Webhook { url, format }: Webhook) {

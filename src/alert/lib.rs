@@ -7,12 +7,14 @@
 //! ```
 //!
 //! Each kind of problem declares whether it causes an alert: see [`scrimp_report::problem::Alerting`]. `core` makes the
-//! decisions, and `driver` does the I/O for it. `message` formats the messages, and `webhook` posts them. [`heartbeat`]
+//! decisions, and `driver` does the I/O for it. `evidence` finds the signs of a recovery.
+//! `message` formats the messages, and `webhook` posts them. [`heartbeat`]
 //! lets an outside service raise the alarm if no balancer is left to send one. `probe` detects an unreachable webhook
 //! before a message is due.
 
 mod core;
 mod driver;
+mod evidence;
 pub mod heartbeat;
 mod message;
 mod probe;

@@ -106,7 +106,8 @@ mod tests {
         let mut ids = 1_000_000_000..;
         let mut raise = |ledger: &mut Ledger, subject: Subject| {
             let mut other = Ledger::default();
-            other.raise(subject, "\"@\n".repeat(999).into(), &names.each_ref(), ids.next().unwrap());
+            let awaited = subject.awaited().unwrap();
+            other.raise(subject, "\"@\n".repeat(999).into(), awaited, &names.each_ref(), ids.next().unwrap());
             ledger.merge(&other, Duration::ZERO);
         };
 

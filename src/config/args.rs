@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, StringValueParser, TypedValueParser};
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueHint};
+use scrimp_model::alert::AlertId;
 use scrimp_model::app::UserName;
 use scrimp_model::member::Role;
 use scrimp_model::name::{AppName, NodeName, ProgramName, SiteName};
@@ -289,14 +290,15 @@ Exit status: 1 if this balancer does not have the REQUEST-ID. Another balancer m
     Errors(Errors),
     /// List what happened in the last day: members that came and went, applications, ports, certificates
     Events(Events),
-    /// Send a test message to the webhook in [lb.alerts]
+    /// Test the webhook in [lb.alerts], or end an alert about something that is gone for good
     #[command(after_help = "\
 Examples:
   scrimp alert --test
+  scrimp alert --forget 3fa2b1c9
 
-It reads the configuration file, so the balancer need not run. After a change, run `scrimp reload`.
+--test reads the configuration file, so the balancer need not run. After a change, run `scrimp reload`.
 
-Exit status: 0 if the webhook has accepted the message, 1 if not.")]
+Exit status: 0 if the webhook has accepted the message or the alert has ended, 1 if not.")]
     Alert(Alert),
     /// Make the running node read its configuration again; if it is invalid, nothing changes
     #[command(after_help = "If a balancer and a backend run on this machine, both reload.")]
@@ -951,8 +953,11 @@ pub struct Seeds {
 #[derive(Debug, Clone, Args)]
 pub struct Alert {
     /// Send a test message
-    #[arg(long, required = true)]
+    #[arg(long, required_unless_present = "forget", conflicts_with = "forget")]
     pub test: bool,
+    /// End this alert without a recovery. `scrimp status` on a balancer shows the ID
+    #[arg(long, value_name = "ID", value_hint = ValueHint::Other)]
+    pub forget: Option<AlertId>,
     /// The arguments that all nodes have.
     #[command(flatten)]
     pub common: Common,

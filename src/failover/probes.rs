@@ -24,6 +24,7 @@ use futures_util::stream::FuturesUnordered;
 use http::Request;
 use http::header::{CONNECTION, HOST, USER_AGENT};
 use results::Results;
+use scrimp_model::alert::Awaited;
 use scrimp_model::name::{ClusterName, HTTPS_PORT, NodeName};
 use scrimp_model::ready_path::{BODY_BYTES_MAX, Identity, PATH, PORT, sockets};
 use scrimp_report::balancers::{Balancers, OtherBalancer};
@@ -302,7 +303,8 @@ fn problems(results: &BTreeMap<SocketAddr, Reachability>, others: &[OtherBalance
             let what = if port == PORT.get() { format!("to {PATH}") } else { "on port 443".to_owned() };
             let message = format!("balancer {name} does not respond {what} at its public address {address}");
             let fix = format!("open TCP port {port} of {address}, or correct lb.public-addresses of {name}");
-            problems.push(Problem::new(address, message).with_remedy(fix).alerts_as(name));
+            let problem = Problem::new(address, message).with_remedy(fix);
+            problems.push(problem.alerts_as(name).awaits(Awaited::Balancer(name.clone())));
         }
     }
 

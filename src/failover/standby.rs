@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use scrimp_model::alert::Awaited;
 use scrimp_model::name::NodeName;
 use scrimp_report::balancers::{Balancers, OtherBalancer};
 use scrimp_report::problem::{Alerting, Kind, Problem};
@@ -55,6 +56,7 @@ fn parse_line(line: &str) -> Option<NodeName> {
 fn no_standby_problem(name: &NodeName) -> Problem {
     Problem::new("lb.standby-timeout", format!("the site has no standby, because balancer {name} is gone or not ready"))
         .with_remedy("start a second balancer, or set lb.standby-timeout = \"off\" and run `scrimp reload`")
+        .awaits(Awaited::Balancer(name.clone()))
 }
 
 /// Keeps the problem of a missing standby up to date. Stores the name of the last standby in `file`, so that it

@@ -6,15 +6,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::num::ParseIntError;
+use std::str::FromStr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::document::digest_of;
 use crate::member::NodeId;
-use crate::name::NodeName;
+use crate::name::{NodeName, ProgramName};
 
-/// Maximum number of alerts in a ledger. With the other limits, an [`AlertState`] has less than 30 KiB of JSON.
+/// Maximum number of alerts in a ledger. With the other limits, an [`AlertState`] has about 30 KiB of JSON.
 pub const ALERTS_MAX: usize = 24;
 
 /// Maximum number of messages in an hour, apart from the first one about each outage. ntfy.sh allows 250 a day.
@@ -28,7 +30,7 @@ const EPISODES_MAX: usize = 5;
 /// still has an older episode, that episode's recovery message may be sent again.
 const CLOSED_MAX: usize = 256;
 
-/// Maximum number of ready balancers that an alert about an unresponsive balancer stores. The alert uses that list to
+/// Maximum number of ready balancers that an alert stores while it waits for a balancer. The alert uses that list to
 /// recognize a replacement: a balancer that becomes ready later.
 const READY_MAX: usize = 12;
 
@@ -115,6 +117,24 @@ impl Subject {
     pub fn is_outage(&self) -> bool {
         matches!(self, Self::Site(_, Harm::Down | Harm::Errors))
     }
+
+    /// Returns the id by which the user ends the alerts about this subject.
+    #[must_use]
+    pub fn id(&self) -> AlertId {
+        AlertId(short_hash(&self.to_string()))
+    }
+
+    /// Returns what an alert about this subject waits for, unless its problem specifies something else. `None` for a
+    /// [`Subject::Shared`].
+    #[must_use]
+    pub fn awaited(&self) -> Option<Awaited> {
+        match self {
+            Self::Site(name, _) => Some(Awaited::Site(name.clone())),
+            Self::Balancer(name) => Some(Awaited::Balancer(name.clone())),
+            Self::Part(_, name) => Some(Awaited::Observer(name.clone())),
+            Self::Shared(_) => None,
+        }
+    }
 }
 
 impl fmt::Display for Subject {
@@ -125,6 +145,55 @@ impl fmt::Display for Subject {
             Self::Part(part, balancer) => write!(f, "{part} of balancer {balancer}"),
             Self::Shared(name) => name.fmt(f),
         }
+    }
+}
+
+/// The id of a [`Subject`] on the command line: 8 hexadecimal digits. The subject itself is not safe to paste into a shell,
+/// because a backend chooses parts of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AlertId(u32);
+
+impl fmt::Display for AlertId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:08x}", self.0)
+    }
+}
+
+impl FromStr for AlertId {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        u32::from_str_radix(text, 16).map(Self)
+    }
+}
+
+/// The thing that a balancer must see before it may report a recovery.
+///
+/// The absence of a problem proves nothing by itself. A problem also disappears when its machine dies, when a timeout
+/// expires, or when the balancer that found it restarts.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Awaited {
+    /// The site has a backend.
+    Site(SiteName),
+    /// A backend of the site has responded to a request since the problem was last seen.
+    Response(SiteName),
+    /// The worker runs on this machine, or on one that has replaced it.
+    Worker(ProgramName, NodeName),
+    /// The machine runs, and its offer has arrived.
+    Backend(NodeName),
+    /// Automatic HTTPS has a certificate for these names.
+    Certificate(Line<100>),
+    /// The balancer is ready, or a new one is.
+    Balancer(NodeName),
+    /// A balancer runs that would find the problem: this one, which has found it, or another that has, or a new one.
+    Observer(NodeName),
+}
+
+impl Awaited {
+    /// Returns [`Awaited::Site`] for the site with this [name](SiteName).
+    #[must_use]
+    pub fn site(name: impl Into<String>) -> Self {
+        Self::Site(name.into().into())
     }
 }
 
@@ -158,7 +227,10 @@ pub struct Alert {
     pub subject: Subject,
     /// The subject's problems at the time when the alert was raised.
     pub text: Text,
-    /// Only in an alert about a silent balancer: the [`short_hash`] of each balancer that was ready when the alert was
+    /// The thing that the alert waits for, unless the subject implies it: see [`Alert::awaited`].
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "crate::wire::part")]
+    awaited: Option<Awaited>,
+    /// Only in an alert that waits for a balancer: the [`short_hash`] of each balancer that was ready when the alert was
     /// raised.
     ready: BTreeSet<u32>,
     episodes: BTreeMap<EpisodeId, Episode>,
@@ -169,17 +241,23 @@ pub struct Alert {
 }
 
 /// Returns a hash of a name that is the same on each balancer.
-fn short_hash(name: &NodeName) -> u32 {
-    let [a, b, c, d, ..] = digest_of(name.as_str().as_bytes());
+fn short_hash(name: &str) -> u32 {
+    let [a, b, c, d, ..] = digest_of(name.as_bytes());
     u32::from_be_bytes([a, b, c, d])
 }
 
 impl Alert {
-    /// Whether `balancer` was ready when this alert about another, unresponsive balancer was raised. A balancer that
-    /// became ready only later is taken for a replacement, which can resolve the alert.
+    /// Returns what must be seen before this alert is resolved. `None` if only a newer version understands it.
+    #[must_use]
+    pub fn awaited(&self) -> Option<Awaited> {
+        self.awaited.clone().or_else(|| self.subject.awaited())
+    }
+
+    /// Whether `balancer` was ready when this alert, which waits for another balancer, was raised. A balancer that
+    /// became ready only later is taken for a replacement.
     #[must_use]
     pub fn was_ready(&self, balancer: &NodeName) -> bool {
-        self.ready.contains(&short_hash(balancer))
+        self.ready.contains(&short_hash(balancer.as_str()))
     }
 
     /// Whether the problem has ended.
@@ -247,19 +325,22 @@ impl Ledger {
     }
 
     /// Raises an alert about `subject`. It replaces any earlier alert about that subject, whose pending recovery
-    /// message would now be wrong. `ready` lists the balancers that are ready now. An alert about an unresponsive
-    /// balancer stores them, to recognize a replacement later.
-    pub fn raise(&mut self, subject: Subject, text: Text, ready: &[&NodeName], id: EpisodeId) {
-        let ready = match subject {
-            Subject::Balancer(_) => ready.iter().copied().map(short_hash).collect(),
+    /// message would now be wrong. `ready` lists the balancers that are ready now. An alert that waits for a balancer
+    /// stores them, to recognize a replacement later.
+    pub fn raise(&mut self, subject: Subject, text: Text, awaited: Awaited, ready: &[&NodeName], id: EpisodeId) {
+        let ready = match awaited {
+            Awaited::Balancer(_) | Awaited::Observer(_) => ready.iter().map(|name| short_hash(name.as_str())).collect(),
             _ => BTreeSet::new(),
         };
+        let is_implied = subject.awaited().as_ref() == Some(&awaited);
+        let awaited = if is_implied { None } else { Some(awaited) };
+
         let was_announced = |last: &Alert| last.is_relapse || last.episodes.values().any(|one| one.is_announced);
         let is_relapse = self.get(&subject).is_some_and(was_announced);
 
         self.forget(&subject);
         let episodes = BTreeMap::from([(id, Episode { is_announced: false, is_over: false })]);
-        self.add(&Alert { subject, text, ready, episodes, is_relapse });
+        self.add(&Alert { subject, text, awaited, ready, episodes, is_relapse });
     }
 
     /// Records that the problem of a subject has ended.
@@ -403,7 +484,7 @@ mod tests {
 
     fn raised(id: EpisodeId) -> Ledger {
         let mut ledger = Ledger::default();
-        ledger.raise(subject(0), String::new().into(), &[], id);
+        ledger.raise(subject(0), String::new().into(), Awaited::site("a"), &[], id);
         ledger
     }
 
@@ -478,7 +559,8 @@ mod tests {
             Subject::Shared(String::from("worker jobs").into()),
         ];
         for (subject, id) in subjects.into_iter().zip(1..) {
-            ledger.raise(subject, String::from("it fails").into(), &[&lb], id);
+            let awaited = subject.awaited().unwrap_or_else(|| Awaited::Backend(lb.clone()));
+            ledger.raise(subject, String::from("it fails").into(), awaited, &[&lb], id);
         }
 
         let json = serde_json::to_string(&ledger).unwrap();

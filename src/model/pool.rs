@@ -35,8 +35,8 @@
 //! A request then finds its pool in [`Pools::ports`], must pass the setting `clients` (`access.rs`) and the
 //! [rules](Pool::rules) of its path, and gets a backend from [`Pool::pick`].
 //!
-//! Three files are not part of these steps: `pace.rs` limits how often changed offers reach them, `origin.rs` decides
-//! whether a cached response is still valid, and `snapshot.rs` serializes the routes.
+//! Four files are not part of these steps: `pace.rs` limits how often changed offers reach them, `origin.rs` decides
+//! whether a cached response is still valid, `snapshot.rs` serializes the routes, and `workers.rs` remembers the workers.
 //!
 //! # Which backends get requests
 //!
@@ -81,6 +81,7 @@ mod routes;
 mod slow_start;
 mod snapshot;
 mod verdicts;
+mod workers;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -112,7 +113,9 @@ pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
 pub use snapshot::{MissingPool, Snapshot};
 pub use verdicts::UPGRADE_HINT;
 use verdicts::Verdicts;
+pub use workers::{KnownWorkers, WorkerFate};
 
+use crate::alert::Awaited;
 use crate::app::{App, AppKey, AppSettings, AppState, IpProtocol, PRIVATE_NETWORKS, PolicyName, RuleTable, Transport};
 use crate::backend::{AppLoad, Backend, BackendHealth, ConnectFailure, Drain, HealthReason, Lease, Load};
 use crate::balance::{Balancer, CookieKey};
@@ -215,6 +218,8 @@ pub struct PoolInputs {
     pub removed: BTreeSet<NodeName>,
     /// What other balancers and the seed stores know about the election of each database's primary machine.
     pub votes: Votes,
+    /// The workers that other balancers, the seed stores and the previous process have reported since the last pools.
+    pub learned_workers: Vec<KnownWorkers>,
 }
 
 /// An application whose backends run no scrimp. This balancer gets their addresses from a list (service discovery).
@@ -400,8 +405,11 @@ pub struct Pools {
     pub routes: Vec<Route>,
     /// All refused offers, sorted.
     pub refused: Vec<Refused>,
-    /// The [names](Route::site_name) of the sites whose routes were recently deleted on purpose, each with the time.
-    pub deleted_sites: BTreeMap<String, Instant>,
+    /// The sites that the user has recently deleted, and the machines that the user has recently removed, each with the
+    /// time. Their alerts end.
+    pub retired: BTreeMap<Awaited, Instant>,
+    /// The workers that machines run or have run. Balancers share and save them.
+    pub workers: KnownWorkers,
     /// Ports of this machine that this balancer does not open, because a local application uses them, or has used them
     /// within the last [`PORT_RESERVATION`].
     pub local_ports: LocalPorts,
@@ -589,7 +597,8 @@ impl Pools {
             ports,
             routes: assigned.routes,
             refused: assigned.refused,
-            deleted_sites: deletions.recent_sites(self, now),
+            retired: deletions.retired(self, &inputs.removed, now),
+            workers: self.workers.next(&inputs.learned_workers, roster, &inputs.removed, now),
             tables: assigned.tables,
             local_ports,
             internal,

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::member::{Member, MemberState, Reach, Roster};
 use crate::name::{NodeName, ProgramName, Release, SiteName};
-use crate::pass::Origin;
 
 /// Maximum number of workers in a node's offer. A node has at most 16 programs, and during a deploy the old and the new
 /// ones may all exist.
@@ -59,7 +58,7 @@ pub struct WorkerInstance<'a> {
     pub node: &'a NodeName,
     /// The worker's state on that node.
     pub state: WorkerState,
-    member: &'a Member,
+    pub(crate) member: &'a Member,
 }
 
 impl WorkerInstance<'_> {
@@ -67,19 +66,6 @@ impl WorkerInstance<'_> {
     #[must_use]
     pub fn is_present(&self) -> bool {
         matches!(self.state, WorkerState::Running | WorkerState::Failing)
-    }
-
-    /// Whether this worker can do the work of `other`. The same name is not enough, because an unrelated worker of that
-    /// name could hide an outage. Their sites must match too, and the permissions of their nodes must overlap.
-    #[must_use]
-    pub fn can_replace(&self, other: &Self) -> bool {
-        let [own, theirs] =
-            [self, other].map(|one| one.member.pass.as_ref().filter(|pass| pass.origin != Origin::ClusterKey));
-
-        self.is_present()
-            && self.worker.name == other.worker.name
-            && self.worker.site.as_ref().zip(other.worker.site.as_ref()).is_none_or(|(own, theirs)| own == theirs)
-            && own.zip(theirs).is_none_or(|(own, theirs)| own.permissions.overlaps(&theirs.permissions))
     }
 }
 

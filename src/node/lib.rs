@@ -347,6 +347,7 @@ impl Node {
             key_reload: None,
             invitations: None,
             removals: None,
+            alerts: None,
         }
     }
 

@@ -1,5 +1,6 @@
 //! The state of internal applications for the nodes that use them. This module does no I/O.
 
+use scrimp_model::alert::Awaited;
 use scrimp_model::name::{AppName, NodeName};
 
 use crate::problem::Problem;
@@ -69,7 +70,7 @@ impl UseReport {
         };
 
         let problem = match state {
-            Availability::NotAllowed => Problem::new(node, text),
+            Availability::NotAllowed => Problem::new(node, text).awaits(Awaited::Backend(node.clone())),
             _ => Problem::new(app, text).alerts_as(format_args!("application {app}")),
         };
         Some(problem.with_remedy(hint))

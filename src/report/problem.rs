@@ -23,6 +23,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::{Mutex, MutexGuard};
 use scrimp_model::Failure;
+use scrimp_model::alert::Awaited;
 use scrimp_model::app::Transport;
 use scrimp_model::member::NodeId;
 use scrimp_model::name::{NodeName, Port};
@@ -128,6 +129,8 @@ pub struct Problem {
     reporter: Option<NodeName>,
     /// The name by which alerts refer to this problem, if it differs from `subject`.
     alert_name: Option<String>,
+    /// See [`Problem::awaits`].
+    awaited: Option<Awaited>,
     /// Whether another problem quotes this one as its cause. See [`Problem::quoted`].
     is_quoted: bool,
 }
@@ -146,6 +149,7 @@ impl Problem {
             impact: None,
             reporter: None,
             alert_name: None,
+            awaited: None,
             is_quoted: false,
         }
     }
@@ -167,6 +171,14 @@ impl Problem {
     #[must_use]
     pub fn alerts_as(self, name: impl fmt::Display) -> Self {
         Self { alert_name: Some(cut(name.to_string())), ..self }
+    }
+
+    /// Sets what a balancer must see before it resolves the problem's alert. Use it if the problem also disappears when
+    /// something else dies. `None` keeps the default: the site or balancer of the alert, or else the balancer that has
+    /// found the problem.
+    #[must_use]
+    pub fn awaits(self, awaited: impl Into<Option<Awaited>>) -> Self {
+        Self { awaited: awaited.into(), ..self }
     }
 
     /// If `is_quoted`, hides the problem from the status, because another problem quotes it as its cause. It is still

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use scrimp_model::alert::AlertId;
 use scrimp_model::name::{AppName, NodeName, ProgramName, SiteName};
 use tokio::sync::oneshot;
 
@@ -94,6 +95,15 @@ pub struct RemovalRequest {
     /// The requested change.
     pub action: RemovalAction,
     /// Receives the message for the user. It is an error if the removal was refused or is incomplete.
+    pub reply: oneshot::Sender<Result<String, String>>,
+}
+
+/// A request of `scrimp alert --forget` to end an alert without a recovery. Only a balancer can fulfil it.
+#[derive(Debug)]
+pub struct ForgetRequest {
+    /// The alert to end.
+    pub id: AlertId,
+    /// Receives the message for the user. It is an error if no such alert waits for its recovery.
     pub reply: oneshot::Sender<Result<String, String>>,
 }
 

@@ -166,6 +166,7 @@ fn balancer() -> (Sources, Reports) {
         backend: None,
         invitations: None,
         removals: None,
+        alerts: None,
     };
     let reports = Reports {
         lifecycle: lifecycle_sender,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use scrimp_model::alert::Awaited;
 use scrimp_model::name::AppName;
 use scrimp_model::pool::{Database, Pools};
 use scrimp_report::list_names;
@@ -40,5 +41,5 @@ fn problem(app: &AppName, Database { waiting, .. }: &Database) -> Option<Problem
         ),
     };
 
-    Some(Problem::new(app, text).with_remedy(remedy))
+    Some(Problem::new(app, text).with_remedy(remedy).awaits(Awaited::site(format!("application {app}"))))
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use scrimp_model::alert::Awaited;
 use scrimp_model::app::AppState;
 use scrimp_model::member::Roster;
 use scrimp_model::pool::{Endpoint, EndpointKey, Path, Pools};
@@ -63,7 +64,8 @@ fn without_tunnel(roster: &Roster, pools: &Pools, now: Instant) -> Vec<Problem> 
     };
     let problem = |Endpoint { node_name: node, .. }: &Endpoint| {
         let remedy = format!("allow TCP {} to {}", me.port(), me.ip());
-        (node.clone(), Problem::new(node, format!("{node} has no tunnel")).with_remedy(remedy))
+        let problem = Problem::new(node, format!("{node} has no tunnel")).with_remedy(remedy);
+        (node.clone(), problem.awaits(Awaited::Backend(node.clone())))
     };
 
     pools.endpoints.values().filter(is_overdue).map(problem).collect::<BTreeMap<_, _>>().into_values().collect()
@@ -83,7 +85,8 @@ fn exposed(pools: &Pools) -> Vec<Problem> {
         let text = format!("{app} is open to the internet at {}", endpoint.shown_address(*alias));
         let problem = Problem::new(format_args!("{app} of {node}"), text)
             .with_remedy(format!("make it listen on 127.0.0.1 on {node}"))
-            .alerts_as(app);
+            .alerts_as(app)
+            .awaits(Awaited::Backend(node.clone()));
         problems.entry((app, node)).or_insert(problem);
     }
     problems.into_values().collect()

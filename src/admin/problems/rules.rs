@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use scrimp_model::alert::Awaited;
 use scrimp_model::app::{LoginServer, PathValues, Transport};
 use scrimp_model::member::Roster;
 use scrimp_model::name::AppName;
@@ -89,7 +90,9 @@ fn missing_login_servers(pools: &Pools) -> Vec<Problem> {
         Some((app.clone(), Problem::new(app, text).with_remedy(remedy)))
     };
 
-    needed.into_iter().filter_map(problem).collect::<BTreeMap<_, _>>().into_values().collect()
+    let problems: BTreeMap<_, _> = needed.into_iter().filter_map(problem).collect();
+    let site = |app: AppName| pools.routes.iter().find(|route| route.pool.app == app).map(Route::site_name);
+    problems.into_iter().map(|(app, problem)| problem.awaits(site(app).map(Awaited::site))).collect()
 }
 
 /// Returns one problem for each application whose `max-body` is larger than this balancer can buffer.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use scrimp_judge::DEADLINE;
 use scrimp_model::Failure;
-use scrimp_model::alert::Harm;
+use scrimp_model::alert::{Awaited, Harm};
 use scrimp_model::app::App;
 use scrimp_model::backend::{BackendHealth, ConnectFailure, HealthReason};
 use scrimp_model::member::{Member, Roster};
@@ -99,7 +99,8 @@ pub(super) fn set<'a>(
     for (app, pool) in &pools.internal {
         if pool.drained_since.is_some_and(|since| now >= since + MAINTENANCE_MAX) {
             let text = format!("the internal application {app} has been in maintenance for more than an hour");
-            problems.push((MAINTENANCE, Problem::new(app, text).with_remedy("run `scrimp undrain` on its machine")));
+            let problem = Problem::new(app, text).with_remedy("run `scrimp undrain` on its machine");
+            problems.push((MAINTENANCE, problem.awaits(Awaited::site(format!("application {app}")))));
         }
     }
 
@@ -161,7 +162,7 @@ impl Site<'_> {
             Some(without_domain) => without_domain.to_owned(),
             None => format!("{app} at {name}"),
         };
-        Problem::new(subject, text).alerts_as(name)
+        Problem::new(subject, text).alerts_as(&name).awaits(Awaited::site(name))
     }
 
     /// Whether this site has no backend that is healthy or busy.

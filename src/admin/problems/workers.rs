@@ -1,49 +1,54 @@
 //! Reports the workers that keep exiting, and those that no machine runs. This module does no I/O.
 
-use scrimp_model::member::Roster;
-use scrimp_model::name::NodeName;
+use std::time::{Duration, Instant};
+
+use scrimp_model::alert::Awaited;
+use scrimp_model::member::{MemberState, Roster};
+use scrimp_model::name::{NodeName, ProgramName};
+use scrimp_model::pool::KnownWorkers;
 use scrimp_model::worker::{WorkerInstance, WorkerState};
 use scrimp_report::list_names;
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 
 const FAILING: Kind = Kind::new("worker", Alerting::Shared("worker"));
-const MISSING: Kind = Kind::new("no-worker", Alerting::Shared("worker"));
+
+/// The problem that no machine runs a worker. Logging is delayed, because a balancer that has just started needs a moment
+/// to meet the machines of the workers that it remembers.
+const MISSING: Kind = Kind::new("no-worker", Alerting::Shared("worker")).logged_after(Duration::from_secs(3));
 
 /// Reports a problem in the status for each worker (background program) that keeps failing, or that no machine runs any
 /// more. Returns the lost machines that these problems mention as their cause.
-pub(super) fn set<'a>(board: &Board, roster: &'a Roster) -> Vec<&'a NodeName> {
+pub(super) fn set<'a>(board: &Board, roster: &'a Roster, known: &KnownWorkers, now: Instant) -> Vec<&'a NodeName> {
     let workers = roster.workers();
     board.set(FAILING, workers.iter().filter(|instance| instance.state == WorkerState::Failing).map(failing));
 
-    let mut problems = Vec::new();
-    let mut reported_nodes = Vec::new();
-    for same_name in workers.chunk_by(|a, b| a.worker.name == b.worker.name) {
-        let is_lost = |instance: &&WorkerInstance<'_>| {
-            !instance.is_present() && !same_name.iter().any(|other| other.can_replace(instance))
-        };
-        let lost: Vec<_> = same_name.iter().filter(is_lost).collect();
+    let lost: Vec<_> = known.recently_lost(now).collect();
+    let by_name = || lost.chunk_by(|(one, _), (other, _)| one == other);
+    board.set(MISSING, by_name().filter_map(|same_name| missing(same_name, roster)));
 
-        problems.extend(missing(&lost));
-        reported_nodes.extend(lost.iter().map(|instance| instance.node).take(scrimp_report::NAMES_MAX));
-    }
-
-    board.set(MISSING, problems);
-    reported_nodes
+    let reported: Vec<_> = by_name().flat_map(|same_name| same_name.iter().take(scrimp_report::NAMES_MAX)).collect();
+    let names = roster.members.iter().filter_map(|member| member.name.as_ref());
+    names.filter(|name| reported.iter().any(|(_, node)| node == name)).collect()
 }
 
 fn failing(WorkerInstance { worker, node, .. }: &WorkerInstance<'_>) -> Problem {
     let name = &worker.name;
     Problem::new(format_args!("{name} of {node}"), format!("the worker {name} on {node} keeps exiting"))
         .with_remedy(format!("run `scrimp status` and `journalctl -t {name}` on {node}"))
+        .awaits(Awaited::Backend((*node).clone()))
 }
 
-fn missing(instances: &[&WorkerInstance<'_>]) -> Option<Problem> {
-    let name = &instances.first()?.worker.name;
-    let causes = list_names(instances.iter().map(|instance| match instance.state {
-        WorkerState::Left => format!("{} has stopped", instance.node),
-        _ => format!("{} is down", instance.node),
-    }));
+/// Returns the problem of a worker that was `lost` on these machines.
+fn missing(lost: &[(&ProgramName, &NodeName)], roster: &Roster) -> Option<Problem> {
+    let (name, first_node) = *lost.first()?;
+    let cause = |node: &NodeName| match roster.last_runs().find(|member| member.name.as_ref() == Some(node)) {
+        Some(member) if member.is_running() => format!("{node} has returned without it"),
+        Some(member) if member.state == MemberState::Left => format!("{node} has stopped"),
+        _ => format!("{node} is down"),
+    };
+    let causes = list_names(lost.iter().map(|(_, node)| cause(node)));
 
     let remedy = "start scrimp there, or deploy its site to another machine. `scrimp remove` forgets a machine";
-    Some(Problem::new(name, format!("no machine runs the worker {name}: {causes}")).with_remedy(remedy))
+    let problem = Problem::new(name, format!("no machine runs the worker {name}: {causes}")).with_remedy(remedy);
+    Some(problem.awaits(Awaited::Worker(name.clone(), first_node.clone())))
 }

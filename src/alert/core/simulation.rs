@@ -65,8 +65,9 @@ struct World {
     machines: Vec<Machine>,
     /// The problems that every simulated balancer currently detects.
     problems: BTreeSet<Subject>,
-    served: BTreeSet<SiteName>,
-    deleted: BTreeSet<SiteName>,
+    /// The thing that the problems wait for, unless their subjects imply it.
+    awaited: Option<Awaited>,
+    evidence: BTreeMap<Awaited, Evidence>,
     attempts: Vec<Duration>,
     /// The time, the sender and the content of each message that has arrived.
     received: Vec<(Duration, usize, Message)>,
@@ -83,8 +84,8 @@ impl World {
             post_time: SECOND,
             machines: (0..balancers).map(|_| Machine::default()).collect(),
             problems: BTreeSet::new(),
-            served: BTreeSet::from(["web".to_owned().into()]),
-            deleted: BTreeSet::new(),
+            awaited: None,
+            evidence: BTreeMap::from([(Awaited::site("web"), Evidence::Seen)]),
             attempts: Vec::new(),
             received: Vec::new(),
         };
@@ -117,6 +118,10 @@ impl World {
         self.machines[index].is_stopping = true;
         self.run(self.post_time + SECOND);
         self.kill(index);
+    }
+
+    fn core(&mut self, index: usize) -> &mut Core {
+        &mut self.machines[index].process.as_mut().unwrap().core
     }
 
     fn set_outage(&mut self, is_down: bool) {
@@ -183,8 +188,11 @@ impl World {
 
         // Simulate that a new process needs 2 s before it detects any problem.
         let uptime = self.time - process.started;
-        let finding =
-            |subject: &Subject| Finding { subject: subject.clone(), sentence: "x".into(), is_tentative: false };
+        let finding = |subject: &Subject| {
+            let awaited =
+                self.awaited.clone().or_else(|| subject.awaited()).unwrap_or_else(|| Awaited::Observer(name(index)));
+            Finding { subject: subject.clone(), awaited, sentence: "x".into(), is_tentative: false }
+        };
         let findings = if uptime > SECOND * 2 {
             self.problems.union(&machine.problems).map(finding).collect()
         } else {
@@ -198,12 +206,12 @@ impl World {
             now: Now { uptime, clock: self.time },
             after: self.after,
             can_send: !machine.has_no_webhook && !machine.is_stopping,
+            has_sender: self.machines.iter().any(|machine| !machine.has_no_webhook),
             webhook_reached: process.reached,
             reaches_remote_backend: machine.reaches_remote_backend,
             is_ready: true,
             findings,
-            served: self.served.clone(),
-            deleted: self.deleted.clone(),
+            evidence: self.evidence.clone(),
             peers: peers.collect(),
         };
 
@@ -539,11 +547,11 @@ fn application_that_vanishes_is_down_until_it_returns() {
         world.run(SECOND * seconds);
         world.set_outage(false);
 
-        let served = std::mem::take(&mut world.served);
+        let evidence = std::mem::take(&mut world.evidence);
         world.run(HOUR * 2);
         assert_eq!(world.told(&app("web")), expected[..expected.len() / 2]);
 
-        world.served = served;
+        world.evidence = evidence;
         world.run(MINUTE * 3);
         assert_eq!(world.told(&app("web")), expected);
     }
@@ -571,8 +579,9 @@ fn silent_balancer_recovers_by_return_or_replacement_only() {
         if let Some(index) = returning {
             world.start(index);
         }
-        world.run(HOUR);
-        assert_eq!((&world.told(&silent)[..], world.machines[1].file.alerts()), (expected, &[][..]));
+        world.run(HOUR * 2);
+        assert_eq!(world.told(&silent), expected);
+        assert_eq!(world.core(1).unresolved().count(), usize::from(returning.is_none()));
     }
 }
 
@@ -634,7 +643,7 @@ fn last_balancer_sends_when_the_webhook_is_back() {
     // While the webhook is unreachable, the route of the failed application expires, so the balancer no longer detects
     // that the application is down.
     world.problems.remove(&app("web"));
-    world.served.clear();
+    world.evidence.clear();
     world.run(MINUTE);
 
     world.machines[1].is_offline = false;
@@ -650,9 +659,9 @@ fn site_that_is_deleted_during_its_outage_causes_no_alert() {
     world.run(MINUTE * 2);
 
     world.problems.clear();
-    world.deleted = std::mem::take(&mut world.served);
+    world.evidence.insert(Awaited::site("web"), Evidence::Retired);
     world.run(SECOND * 30);
-    world.deleted.clear();
+    world.evidence.clear();
     world.run(MINUTE * 10);
     assert_eq!(world.told(&app("web")), []);
 }
@@ -721,4 +730,115 @@ fn broken_page_hides_no_second_outage() {
     world.machines[0].problems.insert(Subject::Site("web".to_owned().into(), Harm::Pages));
     world.outage_with(0, |_| {});
     assert_eq!(world.outage_with(0, |_| {}), BOTH.repeat(2));
+}
+
+/// Returns two balancers that have sent an alert which waits for `awaited`, and its subject. Its problem has disappeared
+/// since, and so has all evidence.
+fn vanished_problem(awaited: &Awaited) -> (World, Subject) {
+    let mut world = World::new(0, 2);
+    let subject = Subject::Shared("thing".to_owned().into());
+    world.awaited = Some(awaited.clone());
+    world.problems.insert(subject.clone());
+    world.run(SECOND * 20);
+
+    world.problems.clear();
+    world.evidence = BTreeMap::from([(awaited.clone(), Evidence::Missing)]);
+    world.run(SECOND * 20);
+    (world, subject)
+}
+
+fn awaited_things() -> [Awaited; 4] {
+    let node: NodeName = "web-1".parse().unwrap();
+    [
+        Awaited::site("web"),
+        Awaited::Worker("mail".parse().unwrap(), node.clone()),
+        Awaited::Backend(node),
+        Awaited::Certificate("web".to_owned().into()),
+    ]
+}
+
+#[test]
+fn time_restart_and_new_sender_resolve_nothing() {
+    for awaited in awaited_things() {
+        let (mut world, subject) = vanished_problem(&awaited);
+        world.upgrade(1);
+        world.run(MINUTE);
+        world.kill(0);
+
+        world.step = UPDATE_GAP_MAX;
+        world.run(HOUR * quick_or_usual(2, 8 * 24));
+        assert_eq!(world.told(&subject), [News::Problem], "{awaited:?}");
+        assert_eq!(world.core(1).unresolved().count(), 1, "{awaited:?}");
+
+        world.step = STEP;
+        world.evidence.insert(awaited, Evidence::Seen);
+        world.run(MINUTE);
+        assert_eq!(world.told(&subject), BOTH);
+    }
+}
+
+#[test]
+fn user_ends_an_alert_on_all_balancers_without_a_message() {
+    for (awaited, is_deleted) in awaited_things().into_iter().zip([true, true, false, false]) {
+        let (mut world, subject) = vanished_problem(&awaited);
+        if is_deleted {
+            world.evidence.insert(awaited, Evidence::Retired);
+        } else {
+            assert_eq!(world.core(1).forget(app("other").id()), None);
+            assert_eq!(world.core(1).forget(subject.id()), Some(subject.clone()));
+        }
+
+        world.run(SECOND * 20);
+        assert_eq!(world.told(&subject), [News::Problem]);
+        assert!(world.machines.iter().all(|machine| machine.file.alerts().is_empty()));
+    }
+}
+
+#[test]
+fn failing_site_recovers_only_with_a_response() {
+    let response = Awaited::Response("web".to_owned().into());
+    let (mut world, subject) = vanished_problem(&response);
+    world.evidence.insert(Awaited::site("web"), Evidence::Seen);
+    world.run(MINUTE);
+    assert_eq!(world.told(&subject), [News::Problem]);
+
+    world.evidence.insert(response.clone(), Evidence::Seen);
+    world.run(SECOND);
+    world.evidence.remove(&response);
+    world.run(MINUTE);
+    assert_eq!(world.told(&subject), BOTH);
+}
+
+#[test]
+fn death_of_the_only_balancer_that_saw_a_problem_is_no_recovery() {
+    let mut world = World::new(0, 2);
+    let store = Subject::Shared("seed store".to_owned().into());
+    world.machines[1].problems.insert(store.clone());
+    world.run(MINUTE);
+
+    world.kill(1);
+    world.run(MINUTE * 5);
+    assert_eq!(world.told(&store), [News::Problem]);
+
+    world.machines[1].problems.clear();
+    world.start(1);
+    world.run(MINUTE);
+    assert_eq!(world.told(&store), BOTH);
+}
+
+#[test]
+fn status_keeps_an_outage_without_a_webhook() {
+    let mut world = World::new(0, 1);
+    world.machines[0].has_no_webhook = true;
+    world.set_outage(true);
+    world.run(MINUTE);
+
+    world.set_outage(false);
+    let evidence = std::mem::take(&mut world.evidence);
+    world.run(MINUTE);
+    assert_eq!(world.core(0).unresolved().count(), 1);
+
+    world.evidence = evidence;
+    world.run(MINUTE);
+    assert!(world.core(0).is_idle());
 }

@@ -6,14 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::{Duration, Instant};
 
-use super::{Pools, Route};
+use super::{Pools, Route, internal_name};
+use crate::alert::Awaited;
 use crate::member::Roster;
 use crate::name::{AppName, NodeName};
 
-/// How long [`Pools::deleted_sites`] lists a site at least. The alerts read that list once a second.
+/// How long [`Pools::retired`] lists a site or a machine at least. The alerts read that list once a second.
 const LISTED_FOR: Duration = Duration::from_secs(30);
 
-/// Maximum length of [`Pools::deleted_sites`].
+/// Maximum length of [`Pools::retired`].
 const LISTED_MAX: usize = 1024;
 
 /// The applications that the nodes of a roster have deleted.
@@ -68,15 +69,29 @@ impl<'a> Deletions<'a> {
         route.nodes.iter().filter(|node| !self.has(&route.pool.app, node)).cloned().collect()
     }
 
-    /// Returns the next value of [`Pools::deleted_sites`]: the recent entries of `last`, and its routes that are
-    /// deleted now.
-    pub(super) fn recent_sites(&self, last: &Pools, now: Instant) -> BTreeMap<String, Instant> {
-        let mut sites = last.deleted_sites.clone();
-        sites.retain(|_, deleted_at| now < *deleted_at + LISTED_FOR);
+    /// Returns the next value of [`Pools::retired`]: the recent entries of `last`, its routes and internal applications
+    /// that are deleted now, and the newly `removed` machines.
+    pub(super) fn retired(
+        &self,
+        last: &Pools,
+        removed: &BTreeSet<NodeName>,
+        now: Instant,
+    ) -> BTreeMap<Awaited, Instant> {
+        let mut retired = last.retired.clone();
+        retired.retain(|_, since| now < *since + LISTED_FOR);
 
-        let room = LISTED_MAX.saturating_sub(sites.len());
-        let deleted = last.routes.iter().filter(|route| self.covers(route)).take(room);
-        sites.extend(deleted.map(|route| (route.site_name(), now)));
-        sites
+        let is_deleted = |app: &&AppName| {
+            let mut endpoints =
+                last.endpoints.values().filter(|endpoint| internal_name(endpoint) == Some(*app)).peekable();
+            endpoints.peek().is_some() && endpoints.all(|endpoint| self.has(app, &endpoint.node_name))
+        };
+        let internal = last.internal.keys().filter(is_deleted).map(|app| format!("application {app}"));
+        let sites = last.routes.iter().filter(|route| self.covers(route)).map(Route::site_name).chain(internal);
+        let machines = removed.iter().cloned().map(Awaited::Backend);
+
+        let room = LISTED_MAX.saturating_sub(retired.len());
+        let new = machines.chain(sites.map(Awaited::site)).take(room);
+        retired.extend(new.map(|thing| (thing, now)));
+        retired
     }
 }

@@ -36,18 +36,18 @@ const ROUTES_MAX: usize = 10_000;
 const NODES_MAX: usize = 8;
 
 /// The start of this process, by the monotonic clock and by the wall clock.
-type Start = (Instant, SystemTime);
+pub(super) type Start = (Instant, SystemTime);
 
 impl Pools {
-    /// Serializes the state of each database's primary election, and the routes that members offer. Leaves out the
-    /// routes from service discovery, because they come from each balancer's configuration.
+    /// Serializes the state of each database's primary election, the workers, and the routes that members offer. Leaves
+    /// out the routes from service discovery, because they come from each balancer's configuration.
     #[must_use]
     pub fn known_routes(&self, start: Start) -> String {
         let listed: HashSet<&AppName> = self.listed.iter().map(|listed| &listed.app.name).collect();
         let is_saved = |route: &&Route| route.https != AutoHttps::Copy && !listed.contains(&route.pool.app);
 
         let routes = self.routes.iter().filter(is_saved).take(ROUTES_MAX).map(|route| write_line(self, route, start));
-        std::iter::once(self.elections.to_string()).chain(routes).collect()
+        std::iter::once(self.elections.to_string()).chain(self.workers.lines(start)).chain(routes).collect()
     }
 }
 
@@ -111,12 +111,12 @@ fn supersedes(learned: &Route, known: &Route) -> bool {
 
 /// Whether `one` is more than a second before `other`. A smaller difference may be a rounding error, because saved
 /// routes have only whole seconds.
-fn is_before(one: Instant, other: Instant) -> bool {
+pub(super) fn is_before(one: Instant, other: Instant) -> bool {
     one + Duration::from_secs(1) < other
 }
 
 /// Formats `time` as a Unix time in seconds. It may lie before or after the start of this process.
-fn write_time(time: Instant, (start, wall): Start) -> String {
+pub(super) fn write_time(time: Instant, (start, wall): Start) -> String {
     let base = wall.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let after_start = time.saturating_duration_since(start).as_secs();
     let before_start = start.saturating_duration_since(time).as_secs();
@@ -124,7 +124,7 @@ fn write_time(time: Instant, (start, wall): Start) -> String {
 }
 
 /// Parses a Unix time in seconds. Returns `None` if `word` is not a number, or out of range.
-fn read_time(word: &str, (start, wall): Start) -> Option<Instant> {
+pub(super) fn read_time(word: &str, (start, wall): Start) -> Option<Instant> {
     let base = wall.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     start.checked_add(Duration::from_secs(word.parse().ok()?))?.checked_sub(Duration::from_secs(base))
 }

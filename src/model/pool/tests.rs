@@ -10,6 +10,7 @@ mod paths;
 mod refusals;
 mod routes;
 mod rules;
+mod workers;
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};

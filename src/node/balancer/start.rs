@@ -83,7 +83,7 @@ impl Balancer {
 
         // 10. Start the alerts and the failover only now, because two processes of one balancer must not both run them.
         let Startup { mut node, mut sources, failover, pools } = startup;
-        let alerts = alerts::start(&mut node, pools.clone());
+        let alerts = alerts::start(&mut node, pools.clone(), &mut sources);
         failover::start(&mut node, &failover, pools, &mut sources);
 
         // 11. Serve the admin API, which reads the reports of all other parts.

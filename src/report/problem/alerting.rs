@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use scrimp_model::alert::{Harm, Subject};
+use scrimp_model::alert::{Awaited, Harm, Subject};
 use scrimp_model::name::NodeName;
 
 use super::{Board, Problem};
@@ -33,6 +33,8 @@ pub enum Alerting {
 pub struct Finding {
     /// The subject of the alert.
     pub subject: Subject,
+    /// The thing that must be seen before the alert is resolved.
+    pub awaited: Awaited,
     /// The description of the problem, followed by advice on how to fix it.
     pub sentence: String,
     /// Whether the problem has not yet lasted long enough to be logged. It may still be a normal transient, so it must
@@ -61,8 +63,11 @@ impl Board {
         let sections = self.sections.lock();
         let entries = sections.iter().flat_map(|section| section.entries.iter().map(|entry| (section.kind, entry)));
         let findings = entries.filter_map(|(kind, entry)| {
+            let subject = kind.alerting.subject(&entry.problem, node)?;
+            let awaited = entry.problem.awaited.clone().or_else(|| subject.awaited());
             Some(Finding {
-                subject: kind.alerting.subject(&entry.problem, node)?,
+                subject,
+                awaited: awaited.unwrap_or_else(|| Awaited::Observer(node.clone())),
                 sentence: entry.problem.to_string(),
                 is_tentative: kind.log_delay.is_some_and(|delay| now < entry.began + delay),
             })

@@ -477,7 +477,7 @@ fn worker_without_a_machine_stays_a_problem_across_an_upgrade() {
     lb.wait_json("/v1/apps", "one has left", |view| view["workers"][0]["nodes"][0]["state"] == "left");
     lb.wait_no_problem();
     second.kill();
-    let problem = ["no machine runs the worker jobs", "web-1 has stopped", "web-2 is down"];
+    let problem = ["no machine runs the worker jobs: web-2 is down"];
     lb.wait_problem(&problem);
     let _successor = Successor::alongside(&lb);
     lb.wait_problem(&problem);

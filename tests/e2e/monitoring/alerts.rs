@@ -226,6 +226,78 @@ fn only_balancer_repeats_nothing_after_restart_and_upgrade() {
     site.hook.expect(WEB, &["lb1 problem", "lb1 resolved"]);
 }
 
+const WORKER: &str = "[[program]]\nname = 'mail'\ncommand = ['sleep', '1000']\n";
+
+fn wait_for_worker(lb: &Node, states: &[&str]) {
+    let has_states = |view: &Value| {
+        let nodes = view["workers"][0]["nodes"].as_array().into_iter().flatten();
+        nodes.map(|node| node["state"].as_str().unwrap()).eq(states.iter().copied())
+    };
+    lb.wait_json("/v1/apps", "the worker has these states", has_states);
+}
+
+#[test]
+#[ignore = "slow: a new process holds old alerts back for 11 s"]
+fn dead_worker_recovers_only_when_it_runs() {
+    let site = AlertingCluster::new();
+    let mut lb = site.balancer("lb1");
+    let mut backend = site.cluster.start("backend", "web2", WORKER, &[]);
+    wait_for_worker(&lb, &["running"]);
+    backend.end();
+    site.hook.expect("worker mail", &["lb1 problem"]);
+    site.wait_noted(&lb);
+
+    lb.kill();
+    let lb = site.balancer("lb1");
+    lb.wait_problem(&["no machine runs the worker mail"]);
+
+    // Use the recovery of a site as a marker. It comes later than a false recovery of the worker would.
+    site.serve(&[&lb]).end();
+    site.hook.expect(WEB, &["lb1 problem"]);
+    let _web = site.serve(&[&lb]);
+    site.hook.expect(WEB, &["lb1 problem", "lb1 resolved"]);
+    assert_eq!(site.hook.told("worker mail"), ["lb1 problem"]);
+
+    let _replacement = site.cluster.start("backend", "web3", WORKER, &[]);
+    site.hook.expect("worker mail", &["lb1 problem", "lb1 resolved"]);
+}
+
+#[test]
+fn worker_that_is_deleted_on_its_last_machine_is_not_missed() {
+    let site = AlertingCluster::new();
+    let lb = site.balancer("lb1");
+    let last = site.cluster.start("backend", "web1", WORKER, &[]);
+    let mut retired = site.cluster.start("backend", "web2", WORKER, &[]);
+    wait_for_worker(&lb, &["running", "running"]);
+    retired.end();
+    wait_for_worker(&lb, &["running", "left"]);
+
+    fs::write(&last.config, fs::read_to_string(&last.config).unwrap().replace(WORKER, "")).unwrap();
+    last.expect("reload", 0, &[]);
+    wait_for_worker(&lb, &["left"]);
+    lb.wait_no_problem();
+}
+
+#[test]
+fn status_shows_an_alert_without_recovery_until_the_user_ends_it() {
+    let site = AlertingCluster::new();
+    let lb = site.balancer_with("lb1", "[lb.alerts]\nafter = '2s'\n");
+    let _backend = site.serve(&[&lb]);
+
+    // This offer is refused, because its route is taken. That problem disappears with its machine.
+    let offer = format!("zoo:{},listen={}", site.origin.port(), site.listen.port());
+    let mut rival = site.cluster.backend("rival", &[&offer]);
+    let file = site.cluster.path("default.balancer.lb1.alerts");
+    eventually("the alert is raised", || fs::read_to_string(&file).is_ok_and(|text| text.contains("zoo")));
+    rival.end();
+
+    let problem = lb.wait_problem(&["the alert about offer of application zoo is still open: rival is gone"]);
+    let command = problem.split('`').find_map(|part| part.strip_prefix("scrimp ")).unwrap();
+    lb.expect(command, 0, &["has ended"]);
+    lb.wait_no_problem();
+    lb.expect(command, 1, &["no alert"]);
+}
+
 #[test]
 fn failed_write_of_the_ledger_is_repeated() {
     let site = AlertingCluster::new();

@@ -19,7 +19,7 @@ fn route_ends_when_its_deleted_application_stops_serving() {
     let draining = next(&first, &[deleting.with(AppState::Draining)]);
     assert_eq!(served(&draining, "shop.example", "/"), "nobody");
     assert_eq!(draining.endpoints.len(), 1, "the drain must still count the open requests");
-    assert!(draining.deleted_sites.contains_key("shop.example"));
+    assert!(draining.retired.contains_key(&Awaited::site("shop.example")));
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn route_stays_unless_each_of_its_nodes_has_deleted_it() {
     for second in [crashed, stopped, without_its_file] {
         let after = next(&first, &[deleted(1), second, deleted(3)]);
         assert_eq!(served(&after, "shop.example", "/"), "shop");
-        assert!(after.deleted_sites.is_empty());
+        assert!(after.retired.is_empty());
     }
 }
 

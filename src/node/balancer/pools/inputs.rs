@@ -68,6 +68,7 @@ impl InputChannels {
             listed: self.listed.get_and_update(),
             removed: self.trust.newly_removed(),
             votes: Votes::default(),
+            learned_workers: Vec::new(),
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use scrimp_model::member::Roster;
 use scrimp_model::name::NodeName;
-use scrimp_model::pool::{Aliases, Elections, PoolInputs, Pools, PortRoutes, Route, read_known_routes};
+use scrimp_model::pool::{Aliases, Elections, KnownWorkers, PoolInputs, Pools, PortRoutes, Route, read_known_routes};
 use scrimp_model::ready_path::Identity;
 use scrimp_replication::routes::KnownRoutes;
 use scrimp_sys::state_file::{StateDirectory, StateFile};
@@ -162,6 +162,7 @@ impl Publisher {
             let began = cpu_time();
             let now = Instant::now();
 
+            inputs.learned_workers = route_texts.iter().map(|text| KnownWorkers::read(text, start, now)).collect();
             let learned: Vec<_> = route_texts
                 .iter()
                 .flat_map(|text| read_known_routes(text, &roster, start, now))
@@ -251,10 +252,10 @@ impl Publisher {
 }
 
 /// Returns whether this version understands a line of the routes file: a route (which begins with its port), the
-/// machine chosen for a database (`primary`), or [`LAST_LINE`].
+/// machine chosen for a database (`primary`), a `worker`, or [`LAST_LINE`].
 fn is_routes_line(line: &str) -> bool {
     let first_word = line.split(' ').next().unwrap_or_default();
-    ["end", "primary"].contains(&first_word) || first_word.parse::<u16>().is_ok()
+    ["end", "primary", "worker"].contains(&first_word) || first_word.parse::<u16>().is_ok()
 }
 
 /// Returns whether `route` is new, and would take requests from a broader route in `pools`. A balancer that knows all

@@ -1,0 +1,71 @@
+//! Tests that a balancer misses a worker until it runs again, or until the user has deleted it.
+
+use super::*;
+use crate::worker::Worker;
+
+const MINUTE: Duration = Duration::from_mins(1);
+
+/// Returns the member for `node`, with the worker `mail`.
+fn with_mail(node: &Node) -> Member {
+    let worker = Worker { name: "mail".parse().unwrap(), site: None, release: None, is_failing: false };
+    Member { offer: Some(Arc::new(Offer { workers: vec![worker], ..Offer::default() })), ..node.member() }
+}
+
+fn after(last: &KnownWorkers, learned: &[KnownWorkers], members: &[Member], now: Instant) -> KnownWorkers {
+    last.next(learned, &Roster { members: members.to_vec(), ..roster(&[]) }, &BTreeSet::new(), now)
+}
+
+/// Returns `workers` as another process reads them. The clocks of both began at `start`.
+fn copied(workers: &KnownWorkers, start: Instant, now: Instant) -> KnownWorkers {
+    let start = (start, SystemTime::UNIX_EPOCH);
+    KnownWorkers::read(&Pools { workers: workers.clone(), ..Pools::default() }.known_routes(start), start, now)
+}
+
+fn lost(workers: &KnownWorkers) -> Vec<&str> {
+    let lost = workers.fates().filter(|(_, _, fate)| matches!(fate, WorkerFate::Lost(_)));
+    lost.map(|(_, node, _)| node.as_str()).collect()
+}
+
+#[test]
+fn worker_stays_lost_until_a_related_machine_runs_it() {
+    let now = Instant::now();
+    let none = KnownWorkers::default();
+    let limited = |id, domains| with_mail(&Node { domains: Some(domains), ..node(id, &[]) });
+    let running = after(&none, &[], &[limited(1, &["shop.example"])], now);
+
+    let restarted = after(&none, &[copied(&running, now, now)], &[], now);
+    assert_eq!(restarted.recently_lost(now).count(), 1);
+
+    let later = now + MINUTE * 600;
+    let stranger = after(&restarted, &[], &[limited(2, &["other.example"])], later);
+    assert_eq!(lost(&stranger), ["n1"]);
+    assert_eq!(lost(&after(&restarted, &[], &[limited(3, &["shop.example"])], later)), [""; 0]);
+}
+
+#[test]
+fn only_the_last_machine_of_a_worker_is_missed() {
+    let now = Instant::now();
+    let none = KnownWorkers::default();
+    let [first, second] = [1, 2].map(|id| with_mail(&node(id, &[])));
+    let stopped = with_mail(&node(2, &[]).is(MemberState::Left));
+    let without = node(1, &[]).member();
+    let both = after(&none, &[], &[first.clone(), second.clone()], now);
+
+    // The worker has moved to the second machine, which then stops.
+    let moved = after(&both, &[], &[without.clone(), second], now + MINUTE);
+    assert_eq!(lost(&after(&moved, &[], &[without.clone(), stopped.clone()], now + MINUTE * 2)), ["n2"]);
+
+    // The second machine is retired, and then the worker is deleted.
+    let retired = after(&both, &[], &[first, stopped.clone()], now + MINUTE);
+    let deleted = after(&retired, &[], &[without.clone(), stopped], now + MINUTE * 2);
+    assert_eq!(lost(&deleted), [""; 0]);
+
+    // A balancer that has missed both steps learns them, and does not mislead the other one.
+    let later = now + MINUTE * 3;
+    let members = [without];
+    let stale = after(&none, &[copied(&both, now, later)], &members, later);
+    assert_eq!(lost(&stale), ["n2"]);
+    for (own, other) in [(&stale, &deleted), (&deleted, &stale)] {
+        assert_eq!(lost(&after(own, &[copied(other, now, later)], &members, later)), [""; 0]);
+    }
+}

@@ -1,0 +1,204 @@
+//! Remembers which machines have run which workers. The roster forgets a machine after an hour, and a restarted balancer
+//! never learns of a dead one, so the roster alone cannot tell that a worker is missing.
+//!
+//! Balancers save and share this memory with their routes (`known.rs`). A worker on one machine is one line: its name,
+//! machine, site, state, the Unix time at which that state was seen to begin, and the machine's permissions. The state of
+//! a lost worker is the Unix time at which it was first missed. A later version may append fields.
+//!
+//! ```text
+//! worker mail web-1 shop running 1798761600 example.com - db
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::str::FromStr;
+use std::time::Instant;
+
+use super::known::{KEPT, Start, is_before, read_time, write_time};
+use crate::invitation::Permissions;
+use crate::member::Roster;
+use crate::name::{NodeName, ProgramName, SiteName};
+use crate::pass::Origin;
+use crate::worker::WorkerInstance;
+
+/// Maximum number of remembered workers: enough for 128 machines that each offer as many as they may.
+const KNOWN_MAX: usize = 4096;
+
+/// The last known state of a worker on one machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WorkerFate {
+    /// The machine runs the worker.
+    Running,
+    /// The worker disappeared with its machine at this time, and no machine has run it since.
+    Lost(Instant),
+    /// Another machine was seen to run the worker after this one had stopped. This one is no longer missed.
+    Replaced,
+    /// The user has deleted the worker from its running machine, or has removed the machine from the cluster.
+    Deleted,
+}
+
+/// A worker on one machine, as a balancer remembers it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct KnownWorker {
+    site: Option<SiteName>,
+    /// The permissions of the worker's machine.
+    permissions: Permissions,
+    fate: WorkerFate,
+    /// When a balancer saw `fate` begin. If two balancers disagree, the later time wins.
+    changed_at: Instant,
+}
+
+impl KnownWorker {
+    fn running(instance: &WorkerInstance<'_>, since: Instant) -> Self {
+        let pass = instance.member.pass.as_ref().filter(|pass| pass.origin != Origin::ClusterKey);
+        let permissions = pass.map(|pass| pass.permissions.clone()).unwrap_or_default();
+        Self { site: instance.worker.site.clone(), permissions, fate: WorkerFate::Running, changed_at: since }
+    }
+
+    /// Whether this worker can do the work of `other`, which has the same name. The name is not enough, because an
+    /// unrelated worker could hide an outage. Their sites must match too, and their permissions must overlap.
+    fn can_replace(&self, other: &Self) -> bool {
+        let is_same_site = self.site.as_ref().zip(other.site.as_ref()).is_none_or(|(own, theirs)| own == theirs);
+        is_same_site && self.permissions.overlaps(&other.permissions)
+    }
+}
+
+/// The workers that machines run or have run, by the names of the worker and of the machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KnownWorkers(BTreeMap<(ProgramName, NodeName), KnownWorker>);
+
+impl KnownWorkers {
+    /// Returns the name, the machine and the fate of each worker, sorted by name.
+    pub fn fates(&self) -> impl Iterator<Item = (&ProgramName, &NodeName, WorkerFate)> {
+        self.0.iter().map(|((name, node), worker)| (name, node, worker.fate))
+    }
+
+    /// Returns the name and the machine of each worker that was lost within the last hour, sorted by name. After that
+    /// hour, the worker's alert keeps it in the status, and lets the user end it.
+    pub fn recently_lost(&self, now: Instant) -> impl Iterator<Item = (&ProgramName, &NodeName)> {
+        let is_recent = move |fate| matches!(fate, WorkerFate::Lost(since) if now < since + KEPT);
+        self.fates().filter(move |(_, _, fate)| is_recent(*fate)).map(|(name, node, _)| (name, node))
+    }
+
+    /// Returns the memory after a look at `roster`. `learned` are the memories of other balancers and of the previous
+    /// process. `removed` are the machines that the user has just removed from the cluster.
+    #[must_use]
+    pub(super) fn next(&self, learned: &[Self], roster: &Roster, removed: &BTreeSet<NodeName>, now: Instant) -> Self {
+        let saw_running =
+            |key: &(ProgramName, NodeName)| self.0.get(key).is_some_and(|own| own.fate == WorkerFate::Running);
+
+        let mut known = self.0.clone();
+        for (key, other) in learned.iter().flat_map(|memory| &memory.0) {
+            let own = known.entry(key.clone()).or_insert_with(|| other.clone());
+            if !saw_running(key) && is_before(own.changed_at, other.changed_at) {
+                own.clone_from(other);
+            }
+        }
+
+        let mut running = BTreeMap::new();
+        for instance in roster.workers().iter().filter(|one| one.is_present() && !removed.contains(one.node)) {
+            let key = (instance.worker.name.clone(), instance.node.clone());
+            let last = known.remove(&key).map(|last| last.changed_at);
+            let since = if saw_running(&key) { last } else { None };
+            running.insert(key, KnownWorker::running(instance, since.unwrap_or(now)));
+        }
+
+        // The workers that are left in `known` do not run now.
+        let offering = roster.last_runs().filter(|member| member.is_running() && member.offer.is_some());
+        let offering: BTreeSet<&NodeName> = offering.filter_map(|member| member.name.as_ref()).collect();
+        for (key @ (name, node), worker) in &mut known {
+            let is_replaced = || running.iter().any(|((other, _), by)| other == name && by.can_replace(worker));
+            let fate = match worker.fate {
+                WorkerFate::Replaced | WorkerFate::Deleted => continue,
+                _ if is_replaced() => WorkerFate::Replaced,
+                _ if removed.contains(node) => WorkerFate::Deleted,
+                // A machine that returns without its worker may have lost its files, so the worker stays lost.
+                WorkerFate::Lost(_) => continue,
+                WorkerFate::Running if offering.contains(node) => WorkerFate::Deleted,
+                WorkerFate::Running => WorkerFate::Lost(now),
+            };
+            worker.fate = fate;
+
+            // Not finding a worker that this process has never seen is no news. It must not override a balancer that
+            // knows what has happened.
+            if saw_running(key) || !matches!(fate, WorkerFate::Lost(_)) {
+                worker.changed_at = now;
+            }
+        }
+
+        // If there are too many, keep the lost ones first, and then the newest.
+        let mut others = Vec::from_iter(known);
+        others.sort_by_key(|(_, worker)| (matches!(worker.fate, WorkerFate::Lost(_)), worker.changed_at));
+        let room = KNOWN_MAX.saturating_sub(running.len());
+        running.extend(others.into_iter().rev().take(room));
+        Self(running)
+    }
+
+    /// Parses the workers in `text`, which comes from [`Pools::known_routes`](super::Pools::known_routes). Skips all other
+    /// lines.
+    #[must_use]
+    pub fn read(text: &str, start: Start, now: Instant) -> Self {
+        let read_line = |line: &str| {
+            let words: Vec<&str> = line.strip_prefix("worker ")?.strip_suffix('\n')?.split(' ').collect();
+            let [name, node, site, fate, changed_at, domains, offers, uses, ..] = words[..] else { return None };
+
+            let fate = match fate {
+                "running" => WorkerFate::Running,
+                "replaced" => WorkerFate::Replaced,
+                "deleted" => WorkerFate::Deleted,
+                since => WorkerFate::Lost(read_time(since, start)?.min(now)),
+            };
+            let site = if site == "*" { None } else { Some(site.parse().ok()?) };
+            let domains = if domains == "*" { None } else { Some(read_list(domains)?) };
+            let permissions = Permissions { domains, offers: read_list(offers)?, uses: read_list(uses)? };
+
+            let worker = KnownWorker { site, permissions, fate, changed_at: read_time(changed_at, start)?.min(now) };
+            Some(((name.parse().ok()?, node.parse().ok()?), worker))
+        };
+
+        Self(text.split_inclusive('\n').filter_map(read_line).take(KNOWN_MAX).collect())
+    }
+
+    /// Returns the lines for [`KnownWorkers::read`].
+    pub(super) fn lines(&self, start: Start) -> impl Iterator<Item = String> {
+        self.0.iter().map(move |((name, node), worker)| {
+            let site = worker.site.as_ref().map_or("*", SiteName::as_str);
+            let fate = match worker.fate {
+                WorkerFate::Running => "running".to_owned(),
+                WorkerFate::Replaced => "replaced".to_owned(),
+                WorkerFate::Deleted => "deleted".to_owned(),
+                WorkerFate::Lost(since) => write_time(since, start),
+            };
+            let changed_at = write_time(worker.changed_at, start);
+
+            let Permissions { domains, offers, uses } = &worker.permissions;
+            let domains = domains.as_deref().map_or_else(|| "*".to_owned(), write_list);
+            let [offers, uses] = [offers, uses].map(|apps| write_list(apps));
+            format!("worker {name} {node} {site} {fate} {changed_at} {domains} {offers} {uses}\n")
+        })
+    }
+}
+
+fn write_list<T: ToString>(items: &[T]) -> String {
+    if items.is_empty() { "-".to_owned() } else { items.iter().map(T::to_string).collect::<Vec<_>>().join(",") }
+}
+
+fn read_list<T: FromStr>(word: &str) -> Option<Vec<T>> {
+    if word == "-" { Some(Vec::new()) } else { word.split(',').map(|item| item.parse().ok()).collect() }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::UNIX_EPOCH;
+
+    use super::*;
+    use crate::testing::{Growth, check_text};
+
+    #[test]
+    fn format_of_the_known_workers() {
+        let start = (Instant::now(), UNIX_EPOCH);
+        let read = |text: &str| KnownWorkers::read(text, start, start.0).lines(start).collect::<String>();
+
+        let text = "worker jobs web-2 * replaced 0 * - -\nworker mail web-1 shop 0 0 *.a.example,b.example - db\n";
+        assert_eq!(check_text("state-workers", Growth::Lines, text, |text| Some(read(text))), text);
+    }
+}
