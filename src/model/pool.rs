@@ -403,6 +403,9 @@ pub struct Pools {
     pub ports: BTreeMap<(Port, IpProtocol), PortRoutes>,
     /// All routes, sorted by port, host and path.
     pub routes: Vec<Route>,
+    /// The routes that have ended although the user has not deleted them. They get no requests. They only tell that a site
+    /// still has an outage if just its drained machines return.
+    pub expired: Vec<Route>,
     /// All refused offers, sorted.
     pub refused: Vec<Refused>,
     /// The sites that the user has recently deleted, and the machines that the user has recently removed, each with the
@@ -562,7 +565,7 @@ impl Pools {
 
         // 3. Reserve ports.
         let mut local_ports = local_ports::find(&self.local_ports, roster, &map, now);
-        let known = known::merge(&self.routes, learned);
+        let known = known::merge(self, learned, now);
         let deletions = Deletions::new(roster, self);
         let mut builder = RouteBuilder::new(self, known, &deletions, &offers.claims, &offers.watched, inputs, now);
         builder.refused = offers.refused;
@@ -596,6 +599,7 @@ impl Pools {
             // The routes, their pools and the related tables.
             ports,
             routes: assigned.routes,
+            expired: assigned.expired,
             refused: assigned.refused,
             retired: deletions.retired(self, &inputs.removed, now),
             workers: self.workers.next(&inputs.learned_workers, roster, &inputs.removed, now),

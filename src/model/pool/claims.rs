@@ -1,5 +1,6 @@
 //! Resolves conflicting claims: assigns each route to one application, and builds the pool of its backends.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,6 +25,9 @@ const ROUTE_KEPT: Duration = Duration::from_secs(60);
 
 /// How long a route in maintenance stays without any member that offers it. Its machines may be switched off.
 pub(super) const MAINTENANCE_KEPT: Duration = Duration::from_hours(7 * 24);
+
+/// Maximum length of [`Pools::expired`]. The routes of restricted backends are dropped first, and then the oldest.
+const EXPIRED_MAX: usize = 1024;
 
 /// For how long an application can reclaim a route that another application took over while all of its members were
 /// gone.
@@ -157,6 +161,8 @@ pub(super) type Tables = HashMap<AppName, Vec<MergedRules>>;
 pub(super) struct Assigned {
     /// All routes, sorted by port, host and path.
     pub(super) routes: Vec<Route>,
+    /// See [`Pools::expired`].
+    pub(super) expired: Vec<Route>,
     /// All refused offers, sorted.
     pub(super) refused: Vec<Refused>,
     pub(super) tables: Tables,
@@ -254,12 +260,33 @@ impl<'a> RouteBuilder<'a> {
     }
 
     pub(super) fn finish(self) -> Assigned {
+        let expired = self.expired_routes();
         let Self { routes, mut refused, tables, recheck_at, .. } = self;
         refused.sort();
         refused.dedup();
 
         let recheck_at = routes.iter().filter_map(|route| route.ends_at).chain(recheck_at).min();
-        Assigned { routes, refused, tables, recheck_at }
+        Assigned { routes, expired, refused, tables, recheck_at }
+    }
+
+    /// Returns the known routes that have not stayed, and still miss a machine that the user has neither removed nor
+    /// drained.
+    fn expired_routes(&self) -> Vec<Route> {
+        let stayed: HashSet<RouteKey> = self.routes.iter().map(Route::key).collect();
+        let ended = self.known.iter().filter(|(key, _)| !stayed.contains(*key)).map(|(_, route)| *route);
+        let is_outage = |route: &&Route| {
+            route.https != AutoHttps::Copy && route.pool.drained_since.is_none() && !self.deletions.covers(route)
+        };
+
+        let remember = |route: &Route| {
+            let nodes = &self.deletions.remaining_nodes(route) - &self.inputs.removed;
+            (!nodes.is_empty()).then(|| known::expired(route, nodes, self.now))
+        };
+        let mut expired: Vec<Route> = ended.filter(is_outage).filter_map(remember).collect();
+
+        expired.sort_by_key(|route| (route.is_limited, Reverse(route.confirmed_at)));
+        expired.truncate(EXPIRED_MAX);
+        expired
     }
 
     /// Adds each claimed route that this balancer can serve. Refuses the claims on routes whose port is taken by a
@@ -364,7 +391,8 @@ impl<'a> RouteBuilder<'a> {
     /// Gives a route to one of the applications that claim it, and refuses the other claims.
     fn add_route(&mut self, key: RouteKey, mut claims: Claims) {
         let now = self.now;
-        let last = self.known.get(&key).copied();
+        let remembered = self.known.get(&key).copied();
+        let last = remembered.filter(|last| !last.has_expired(now));
         let last_owner = last.map(|last| &last.pool.app);
         let former = last.and_then(|last| last.former.clone()).filter(|(_, until)| *until > now);
 
@@ -380,12 +408,17 @@ impl<'a> RouteBuilder<'a> {
         };
 
         // Use the previous state of the route only if it still belongs to the same application.
-        let history = last.filter(|last| last.pool.app == owner);
+        let history = remembered.filter(|last| last.pool.app == owner);
         claim.drained_since = self.drained_since(&claim, history);
-        let confirmed_at = match history {
-            Some(last) if last.ends_at.is_none() && last.pool.drained_since == claim.drained_since => last.confirmed_at,
-            _ => Some(now),
+
+        // Only what this balancer sees happen is news. A conclusion from remembered state is as old as that state, and must
+        // not override a balancer that knows what has happened since.
+        let is_news = match history.filter(|last| last.ends_at.is_none()) {
+            Some(last) if last.pool.drained_since.is_some() != claim.drained_since.is_some() => true,
+            Some(last) => claim.is_in_service && *last.nodes != claim.names,
+            None => claim.is_in_service,
         };
+        let confirmed_at = if is_news { Some(now) } else { history.and_then(|last| last.confirmed_at) };
 
         // If the route's machines are lost, keep their names. A balancer that learns the route but never met them needs
         // the names to distinguish an outage from planned maintenance.
@@ -454,8 +487,7 @@ impl<'a> RouteBuilder<'a> {
             let Route { transport, pool, .. } = route;
             let is_worth_keeping =
                 *transport == Transport::Http || pool.backends.is_empty() || pool.drained_since.is_some();
-            let has_expired =
-                route.ends_at.is_some_and(|ends_at| ends_at <= now) && !self.deletions.is_in_progress(route);
+            let has_expired = route.has_expired(now) && !self.deletions.is_in_progress(route);
             is_worth_keeping && route.https != AutoHttps::Copy && !has_expired
         };
 

@@ -6,7 +6,8 @@
 //!
 //! Each route is one line: port, transport, host, path, application, `limited` or `unlimited` (`Route::is_limited`),
 //! expiry time, nodes, state and [`Route::confirmed_at`]. Times are Unix times. The expiry time is `-` for a route that
-//! a member offers. The state is `served`, `outage`, or the time at which its backends were drained for maintenance. A
+//! a member offers, and `expired` for one of [`Pools::expired`].
+//! The state is `served`, `outage`, or the time at which its backends were drained for maintenance. A
 //! later version may append fields.
 //!
 //! ```text
@@ -46,7 +47,9 @@ impl Pools {
         let listed: HashSet<&AppName> = self.listed.iter().map(|listed| &listed.app.name).collect();
         let is_saved = |route: &&Route| route.https != AutoHttps::Copy && !listed.contains(&route.pool.app);
 
-        let routes = self.routes.iter().filter(is_saved).take(ROUTES_MAX).map(|route| write_line(self, route, start));
+        let current = self.routes.iter().map(|route| (route, false));
+        let all = current.chain(self.expired.iter().map(|route| (route, true))).filter(|(route, _)| is_saved(route));
+        let routes = all.take(ROUTES_MAX).map(|(route, has_expired)| write_line(self, route, has_expired, start));
         std::iter::once(self.elections.to_string()).chain(self.workers.lines(start)).chain(routes).collect()
     }
 }
@@ -72,40 +75,73 @@ fn is_outage(learned: &Route) -> bool {
     learned.pool.is_last_resort
 }
 
-/// Adds the `learned` routes, which other balancers or an earlier process have saved, to a balancer's `own` ones. If
-/// both have the same route to the same application, [`supersedes`] decides which version is kept.
-pub(super) fn merge<'a>(own: &'a [Route], learned: &'a [Route]) -> BTreeMap<RouteKey, &'a Route> {
-    let mut merged: BTreeMap<RouteKey, &Route> = own.iter().map(|route| (route.key(), route)).collect();
+/// Adds the `learned` routes, which other balancers or an earlier process have saved, to the routes of a balancer's `own`
+/// pools. If both have the same route to the same application, [`supersedes`] decides which version is kept.
+pub(super) fn merge<'a>(own: &'a Pools, learned: &'a [Route], now: Instant) -> BTreeMap<RouteKey, &'a Route> {
+    let own = own.expired.iter().chain(&own.routes);
+    let mut merged: BTreeMap<RouteKey, &Route> = own.map(|route| (route.key(), route)).collect();
+
     for other in learned {
         let known = merged.entry(other.key()).or_insert(other);
-        if known.pool.app == other.pool.app && supersedes(other, known) {
+        let is_same_app = known.pool.app == other.pool.app;
+
+        // An expired route matters only if it contradicts a maintenance. Otherwise it gives way to one that still exists.
+        let gives_way = known.has_expired(now) && !other.has_expired(now);
+        let contradicts = is_same_app && other.pool.drained_since.is_some();
+        if (gives_way && !contradicts) || (is_same_app && supersedes(other, known)) {
             *known = other;
         }
     }
     merged
 }
 
-/// Whether the `learned` version of a route should replace the `known` one, because it has better information about
-/// whether and since when all its backends are drained for maintenance.
+/// Whether the `learned` version of a route should replace the `known` one, because it has newer knowledge about its
+/// machines and its maintenance: see [`Route::confirmed_at`].
 fn supersedes(learned: &Route, known: &Route) -> bool {
-    let is_unclaimed = known.ends_at.is_some();
+    let is_confirmed_after = |route: &Route, time: Instant| route.confirmed_at.is_some_and(|at| is_before(time, at));
+    let is_newer_than = |route: &Route, other: &Route| match other.confirmed_at {
+        Some(time) => is_confirmed_after(route, time),
+        None => route.confirmed_at.is_some(),
+    };
+    let is_newer = is_newer_than(learned, known);
+
     match (known.pool.drained_since, learned.pool.drained_since) {
-        // If both versions say that the route is drained, keep the earlier start time.
-        (Some(known_since), Some(learned_since)) => is_before(learned_since, known_since),
-        // The known route is drained, and no member offers it any more. Prefer the learned, undrained one if it is more
-        // recent than the drain.
-        (Some(since), None) if is_unclaimed => learned.confirmed_at.is_some_and(|at| is_before(since, at)),
-        // The known route is drained, but the learned one is not. Prefer the learned one if it reports an outage that
-        // involves a machine which this balancer does not see as drained, because that is not planned maintenance.
-        (Some(_), None) => is_outage(learned) && !learned.nodes.is_subset(&known.nodes),
-        // Accept a more recent drain only if it covers all known machines of the route. Otherwise an outage of the
-        // remaining ones would look like planned maintenance.
+        // The earlier start of a maintenance counts, unless the route has changed since then.
+        (Some(known_since), Some(since)) if is_before(since, known_since) => !is_confirmed_after(known, since),
+        (Some(known_since), Some(_)) => is_newer && is_confirmed_after(learned, known_since),
+        // All machines of the learned route were seen drained here, so it matters only if they have served since.
+        (Some(since), None) if learned.nodes.is_subset(&known.nodes) => is_newer && is_confirmed_after(learned, since),
+        // The learned route has a machine that was not seen drained here. If neither version is newer, an outage wins.
+        (Some(_), None) => is_newer || (is_outage(learned) && !is_newer_than(known, learned)),
         (None, Some(since)) => {
-            is_unclaimed
-                && known.confirmed_at.is_none_or(|at| is_before(at, since))
-                && known.nodes.is_subset(&learned.nodes)
+            let is_drained_since = known.confirmed_at.is_none_or(|at| is_before(at, since));
+            is_newer || (is_drained_since && known.nodes.is_subset(&learned.nodes))
         }
-        (None, None) => false,
+        // While members offer the route, this balancer sees for itself which ones they are.
+        (None, None) => is_newer && known.ends_at.is_some() && known.nodes != learned.nodes,
+    }
+}
+
+/// Returns the entry of [`Pools::expired`] for `route`, which misses `nodes`. It holds no backends and no settings.
+pub(super) fn expired(route: &Route, nodes: BTreeSet<NodeName>, now: Instant) -> Route {
+    let pool = Arc::new(empty_pool(route.pool.app.clone(), route.pool.site.clone(), &nodes));
+    Route { pool, nodes: Arc::new(nodes), ends_at: Some(now), former: None, https: AutoHttps::None, ..route.clone() }
+}
+
+fn empty_pool(app: AppName, site: Option<DomainPattern>, nodes: &BTreeSet<NodeName>) -> Pool {
+    let key = nodes.first().map_or(KeyOwner::BALANCER, |node| KeyOwner::named(node.as_str()));
+    Pool {
+        owner: key.site(&app),
+        app,
+        site,
+        settings: Arc::default(),
+        rules: None,
+        backends: Vec::new(),
+        backups: Vec::new(),
+        is_last_resort: false,
+        drained_since: None,
+        ejection: Ejection::default(),
+        balancer: Balancer::new(PolicyName::default(), &[]),
     }
 }
 
@@ -129,13 +165,14 @@ pub(super) fn read_time(word: &str, (start, wall): Start) -> Option<Instant> {
     start.checked_add(Duration::from_secs(word.parse().ok()?))?.checked_sub(Duration::from_secs(base))
 }
 
-fn write_line(pools: &Pools, route: &Route, start: Start) -> String {
+fn write_line(pools: &Pools, route: &Route, has_expired: bool, start: Start) -> String {
     let Route { listen, path, pool, .. } = route;
     let transport = route.transport.as_str();
     let host = route.domain.as_ref().map_or_else(|| "*".to_owned(), ToString::to_string);
     let trust = if route.is_limited { "limited" } else { "unlimited" };
     let [end, confirmed] =
         [route.ends_at, route.confirmed_at].map(|time| time.map_or_else(|| "-".to_owned(), |at| write_time(at, start)));
+    let end = if has_expired { "expired" } else { end.as_str() };
     let nodes: Vec<&str> = route.nodes.iter().take(NODES_MAX).map(NodeName::as_str).collect();
 
     let state = match pool.drained_since {
@@ -147,8 +184,8 @@ fn write_line(pools: &Pools, route: &Route, start: Start) -> String {
     format!("{listen} {transport} {host} {path} {} {trust} {end} {} {state} {confirmed}\n", pool.app, nodes.join(","))
 }
 
-/// Parses the line of one route into a route without backends. Returns `None` if the line is invalid or the route has
-/// expired.
+/// Parses the line of one route into a route without backends. Returns `None` if the line is invalid, or is a
+/// maintenance that has expired.
 pub(super) fn read_line(line: &str, start: Start, now: Instant) -> Option<Route> {
     let fields: Vec<&str> = line.split(' ').collect();
     let [listen, transport, host, path, app, trust, end, nodes, state, confirmed, ..] = fields[..] else { return None };
@@ -158,24 +195,19 @@ pub(super) fn read_line(line: &str, start: Start, now: Instant) -> Option<Route>
 
     let drained_since = read_time(state, start).map(|since| since.min(now));
     let latest = now + if drained_since.is_some() { MAINTENANCE_KEPT } else { KEPT };
-    let end = if end == "-" { latest } else { read_time(end, start).filter(|end| *end > now)?.min(latest) };
+    let end = match end {
+        "-" => latest,
+        "expired" => now,
+        time => read_time(time, start)?.min(latest),
+    };
+    if end <= now && drained_since.is_some() {
+        return None;
+    }
+
     let nodes: BTreeSet<NodeName> = nodes.split(',').filter_map(|name| name.parse().ok()).take(NODES_MAX).collect();
 
-    let app: AppName = app.parse().ok()?;
-    let key = nodes.first().map_or(KeyOwner::BALANCER, |node| KeyOwner::named(node.as_str()));
-    let pool = Pool {
-        owner: key.site(&app),
-        app,
-        site: if is_limited { domain.clone() } else { None },
-        settings: Arc::default(),
-        rules: None,
-        backends: Vec::new(),
-        backups: Vec::new(),
-        is_last_resort: state == "outage",
-        drained_since,
-        ejection: Ejection::default(),
-        balancer: Balancer::new(PolicyName::default(), &[]),
-    };
+    let site = if is_limited { domain.clone() } else { None };
+    let pool = Pool { is_last_resort: state == "outage", drained_since, ..empty_pool(app.parse().ok()?, site, &nodes) };
 
     Some(Route {
         listen: listen.parse().ok()?,

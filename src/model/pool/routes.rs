@@ -35,8 +35,8 @@ pub struct Route {
     pub is_limited: bool,
     /// The time at which the route expires. `None` while a member offers it.
     pub ends_at: Option<Instant>,
-    /// When a balancer last saw a member begin to offer the route, or saw its maintenance begin or end. `None` in a
-    /// route that was rebuilt from a serialized snapshot.
+    /// The age of this knowledge: when a balancer last saw which machines serve the route, or saw its maintenance begin
+    /// or end. A conclusion from old knowledge keeps the old time. `None` if no balancer has seen any of that.
     pub confirmed_at: Option<Instant>,
     /// The application that had this route until another one took it over while all its backends were gone, and until
     /// when it can reclaim the route.
@@ -57,6 +57,11 @@ impl Route {
             (Some(domain), port) => format!("{domain}:{port}{path}"),
             (None, port) => format!("application {} on port {port}{path}", self.pool.app),
         }
+    }
+
+    /// Whether the route has ended, and is only remembered: see [`Pools::expired`](super::Pools::expired).
+    pub(super) fn has_expired(&self, now: Instant) -> bool {
+        self.ends_at.is_some_and(|ends_at| ends_at <= now)
     }
 
     pub(super) fn key(&self) -> RouteKey {

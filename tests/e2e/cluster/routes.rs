@@ -80,6 +80,27 @@ fn late_balancer_takes_no_outage_for_a_maintenance() {
 }
 
 #[test]
+fn returning_balancer_takes_no_maintenance_for_an_outage() {
+    let (site, last) = shop();
+    let mut retired = shop_on(&site, 2);
+    let (mut stale, _) = join_late(&site, "stale", &site.cluster.seed);
+    stale.wait_ready_backends("shop", 2);
+    stale.end();
+
+    // Saved routes have whole seconds, and times that differ by a second count as equal.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    retired.end();
+    site.lb.wait_alive(&["lb", "other", "web-1"]);
+    last.expect("drain", 0, &[]);
+
+    let (stale, _) = join_late(&site, "stale", &site.cluster.seed);
+    for lb in [&stale, &site.lb] {
+        lb.wait_json("/v1/status", "it is a maintenance", |status| status["maintenance"][0] == "shop");
+        lb.wait_no_problem();
+    }
+}
+
+#[test]
 fn upgrade_keeps_the_port_of_a_silent_tcp_application_and_the_failed_requests() {
     let cluster = Cluster::new();
     let (http, tcp) = (cluster.listen(), cluster.listen());

@@ -150,3 +150,72 @@ fn outage_outlasts_a_reboot_of_the_drained_backend() {
         }
     }
 }
+
+fn drained(id: u8, apps: &[App]) -> Node {
+    let mut drained = node(id, apps).with(AppState::Draining);
+    drained.apps[0].0.settings_mut().stays_drained = true;
+    drained
+}
+
+/// Returns the next pools of `own` after it has received the routes of `other`. Both clocks began at `start`.
+fn learn(own: &Pools, other: &Pools, nodes: &[Node], start: Instant, now: Instant) -> Pools {
+    let start = (start, SystemTime::UNIX_EPOCH);
+    let learned = read_known_routes(&other.known_routes(start), &roster(nodes), start, now);
+    own.next_with(&learned, &roster(nodes), &PoolInputs::default(), now)
+}
+
+#[test]
+fn outage_outlasts_its_route() {
+    let now = Instant::now();
+    let inputs = PoolInputs::default();
+
+    for shop in [[app("shop", &["shop.example"], "/")], [stream("shop", Protocol::Tcp, 2222)]] {
+        let both = [drained(1, &shop), node(2, &shop)];
+        let mut pools = next_at(&Pools::default(), &both, &inputs, now);
+        let off = both.clone().map(|node| node.is(MemberState::Left));
+        for (minute, nodes) in [(1, &off[..]), (3, &off), (600, &[])] {
+            pools = next_at(&pools, nodes, &inputs, now + minute * MINUTE);
+        }
+        assert!(pools.routes.is_empty());
+
+        let later = now + 601 * MINUTE;
+        let back = &both[..1];
+        let witness = next_at(&pools, back, &inputs, later);
+        let restarted = learn(&Pools::default(), &pools, back, now, later);
+        let late = learn(&next_at(&Pools::default(), back, &inputs, later), &pools, back, now, later);
+        for (balancer, pools) in [("witness", witness), ("restarted", restarted), ("late", late)] {
+            assert!(!pools.routes[0].pool.is_in_maintenance(), "{balancer}");
+        }
+    }
+}
+
+#[test]
+fn newer_knowledge_wins_between_balancers() {
+    let now = Instant::now();
+    let inputs = PoolInputs::default();
+    let shop = [app("shop", &["shop.example"], "/")];
+    let both = vec![node(1, &shop), node(2, &shop)];
+    let one = vec![node(1, &shop)];
+    let paused = vec![drained(1, &shop)];
+    let replaced = vec![drained(1, &shop), node(2, &shop)];
+
+    // One balancer sees only the first step of each history. It returns after the last, which is the same in all.
+    let histories = [
+        ("the second is retired", [&both, &one, &paused], Some(now + 2 * MINUTE)),
+        ("the second comes and goes", [&one, &replaced, &paused], None),
+        ("the second ends a maintenance, and goes", [&paused, &replaced, &paused], None),
+        ("a new maintenance begins", [&paused, &one, &paused], Some(now + 2 * MINUTE)),
+    ];
+    for (history, steps, expected) in histories {
+        let saved = next_at(&Pools::default(), steps[0], &inputs, now);
+        let step =
+            |pools: Pools, (minute, nodes): (u32, &Vec<Node>)| next_at(&pools, nodes, &inputs, now + minute * MINUTE);
+        let witness = (0..).zip(steps).fold(Pools::default(), step);
+
+        let later = now + 10 * MINUTE;
+        let stale = learn(&Pools::default(), &saved, &paused, now, later);
+        for (own, other) in [(&witness, &stale), (&stale, &witness)] {
+            assert_eq!(learn(own, other, &paused, now, later).routes[0].pool.drained_since, expected, "{history}");
+        }
+    }
+}
