@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use super::{Pools, Route, internal_name};
 use crate::alert::Awaited;
-use crate::member::Roster;
+use crate::app::App;
+use crate::member::{MemberState, Roster};
 use crate::name::{AppName, NodeName};
 
 /// How long [`Pools::retired`] lists a site or a machine at least. The alerts read that list once a second.
@@ -22,6 +23,8 @@ pub(super) struct Deletions<'a> {
     by_node: HashSet<(&'a AppName, &'a NodeName)>,
     /// The entries of `by_node` that the node still offers, because they drain or their deploy has not finished.
     still_offered: HashSet<(&'a AppName, &'a NodeName)>,
+    /// The applications of the nodes that have stopped without a drain. Those nodes are expected back with them.
+    stopped: Vec<(&'a App, &'a NodeName)>,
     /// The applications from service discovery that this balancer has deleted from its own configuration.
     listed: HashSet<&'a AppName>,
 }
@@ -31,12 +34,18 @@ impl<'a> Deletions<'a> {
     pub(super) fn new(roster: &'a Roster, last: &'a Pools) -> Self {
         let mut by_node = HashSet::new();
         let mut still_offered = HashSet::new();
+        let mut stopped = Vec::new();
         for member in roster.last_runs() {
             if let (Some(node), Some(offer)) = (&member.name, &member.offer) {
                 by_node.extend(offer.deleted.iter().map(|app| (app, node)));
 
                 let offered = offer.apps.iter().map(|(app, _)| (&app.name, node));
                 still_offered.extend(offered.filter(|entry| by_node.contains(entry)));
+
+                if member.state == MemberState::Left {
+                    let is_kept = |app: &&App| !app.settings.stays_drained && !offer.deleted.contains(&app.name);
+                    stopped.extend(offer.apps.iter().map(|(app, _)| app).filter(is_kept).map(|app| (app, node)));
+                }
             }
         }
 
@@ -44,7 +53,7 @@ impl<'a> Deletions<'a> {
         let is_deleted_here = |app: &&AppName| own_offer.is_some_and(|offer| offer.deleted.contains(app));
         let listed = last.listed.iter().map(|listed| &listed.app.name).filter(is_deleted_here).collect();
 
-        Self { by_node, still_offered, listed }
+        Self { by_node, still_offered, stopped, listed }
     }
 
     /// Whether `node` has deleted `app`.
@@ -56,7 +65,17 @@ impl<'a> Deletions<'a> {
     pub(super) fn covers(&self, route: &Route) -> bool {
         let app = &route.pool.app;
         let is_deleted_on_all_nodes = !route.nodes.is_empty() && route.nodes.iter().all(|node| self.has(app, node));
-        is_deleted_on_all_nodes || self.listed.contains(app)
+        (is_deleted_on_all_nodes && self.stopped_nodes(route).next().is_none()) || self.listed.contains(app)
+    }
+
+    /// Returns the nodes that had the site of `route` when they stopped. The route lists them only if they were its last.
+    fn stopped_nodes(&self, route: &Route) -> impl Iterator<Item = &'a NodeName> {
+        let is_of_route = move |app: &App| {
+            let has_domain =
+                route.domain.as_ref().map_or(app.domains.is_empty(), |domain| app.domains.contains(domain));
+            app.name == route.pool.app && app.listen == route.listen && has_domain
+        };
+        self.stopped.iter().filter(move |(app, _)| is_of_route(app)).map(|(_, node)| *node)
     }
 
     /// Whether a node of `route` has deleted its application, but still offers it.
@@ -64,9 +83,12 @@ impl<'a> Deletions<'a> {
         route.nodes.iter().any(|node| self.still_offered.contains(&(&route.pool.app, node)))
     }
 
-    /// Returns the nodes of `route` that have not deleted its application.
+    /// Returns the nodes of `route` that have not deleted its application. If all have, returns the stopped nodes that
+    /// still have it.
     pub(super) fn remaining_nodes(&self, route: &Route) -> BTreeSet<NodeName> {
-        route.nodes.iter().filter(|node| !self.has(&route.pool.app, node)).cloned().collect()
+        let remaining: BTreeSet<_> =
+            route.nodes.iter().filter(|node| !self.has(&route.pool.app, node)).cloned().collect();
+        if remaining.is_empty() { self.stopped_nodes(route).cloned().collect() } else { remaining }
     }
 
     /// Returns the next value of [`Pools::retired`]: the recent entries of `last`, its routes and internal applications
