@@ -144,6 +144,9 @@ fn add_program_facts(facts: &mut Facts, view: &StatusView) {
         if let Some(progress) = &program.progress {
             facts.add("restart", progress);
         }
+        if program.runs_old_scrimp {
+            facts.add("upgrade", &format!("{name} still runs the old binary of scrimp: run `scrimp restart {name}`"));
+        }
     }
 
     if let Some(version) = &view.old_launcher {

@@ -1082,6 +1082,10 @@ pub struct ProgramReport {
     /// false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_failed_trial: bool,
+    /// Whether the program has a process such as `scrimp php` that still runs scrimp's binary from before an upgrade.
+    /// Left out of the JSON if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub runs_old_scrimp: bool,
 }
 
 impl ProgramReport {

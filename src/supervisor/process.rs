@@ -36,6 +36,7 @@ use scrimp_config::args::EXIT_CONFIG;
 use scrimp_model::Failure;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::name::{Port, ProgramName};
+use scrimp_sys::procfs::Process;
 use serde::{Deserialize, Serialize};
 pub use spec::{become_program, check, find_program};
 use tokio::io::Interest;
@@ -229,6 +230,8 @@ pub(crate) struct Program {
     pidfd: Option<AsyncFd<OwnedFd>>,
     /// The exit status of the main process, once it is known.
     status: Option<u8>,
+    /// Whether an upgrade has left one of its processes on the previous binary of scrimp.
+    pub(crate) runs_old_scrimp: bool,
 }
 
 impl Program {
@@ -244,13 +247,24 @@ impl Program {
         launcher.request(&Request::Start { name: name.clone(), is_next, ports }).map(|id| Self::adopt(launcher, id))
     }
 
+    /// Takes over the process `id` from the previous scrimp process, after an upgrade.
+    pub(crate) fn take_over(launcher: &Arc<Launcher>, id: u32) -> Self {
+        let mut program = Self::adopt(launcher, id);
+
+        // Ask the launcher, because only the program's user may see which binaries its processes run.
+        if let Some(current) = Process::current().and_then(|process| process.binary()) {
+            program.runs_old_scrimp = launcher.request(&Request::RunsOtherScrimp(id, current)).unwrap_or(false);
+        }
+        program
+    }
+
     /// Takes ownership of the process `id`, which `launcher` has already started.
-    pub(crate) fn adopt(launcher: &Arc<Launcher>, id: u32) -> Self {
+    fn adopt(launcher: &Arc<Launcher>, id: u32) -> Self {
         launcher.programs.lock().insert(id);
 
         let pidfd = Pid::from_raw(id.cast_signed()).and_then(|id| pidfd_open(id, PidfdFlags::empty()).ok());
         let pidfd = pidfd.and_then(|pidfd| watched(pidfd).ok());
-        Self { launcher: Arc::clone(launcher), id, pidfd, status: None }
+        Self { launcher: Arc::clone(launcher), id, pidfd, status: None, runs_old_scrimp: false }
     }
 
     /// Returns whether the main process has exited. If the launcher is lost, it counts as exited with status 1.

@@ -166,12 +166,14 @@ impl ProgramSupervisor {
 
     /// Continues to supervise the program after an upgrade, from the last `report` of the previous scrimp process.
     pub(crate) fn take_over(&mut self, report: ProgramReport) {
-        self.program = report.pid.map(|id| Program::adopt(&self.launcher, id));
+        self.program = report.pid.map(|id| Program::take_over(&self.launcher, id));
         self.is_checked = self.program.is_some();
 
         let delay = if self.program.is_some() { self.stable_after() } else { Duration::ZERO };
         self.due = Some(Instant::now() + delay);
-        self.report.send_replace(report);
+
+        let runs_old_scrimp = self.program.as_ref().is_some_and(|program| program.runs_old_scrimp);
+        self.report.send_replace(ProgramReport { runs_old_scrimp, ..report });
     }
 
     /// Starts the program with the settings in use.
@@ -269,6 +271,7 @@ impl ProgramSupervisor {
         }
         self.report.send_modify(|report| {
             report.pid = None;
+            report.runs_old_scrimp = false;
             report.last_exit_status = Some(status);
         });
 
@@ -431,6 +434,7 @@ impl ProgramSupervisor {
         self.report.send_modify(|report| {
             report.state = ProgramState::Running;
             report.pid = program.id();
+            report.runs_old_scrimp = program.runs_old_scrimp;
             report.next_start = None;
         });
         self.survivor = None;
@@ -451,6 +455,7 @@ impl ProgramSupervisor {
                 Some(failure.reword(|failure| format!("program {}: {} {failure}", report.name, report.command)));
             report.state = ProgramState::Waiting;
             report.pid = None;
+            report.runs_old_scrimp = false;
             report.next_start = Some(next_start.into());
         });
 

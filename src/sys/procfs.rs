@@ -9,6 +9,7 @@ use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader};
 use std::net::{Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use procfs::net::{TcpNetEntries, TcpNetEntry, TcpState};
@@ -219,6 +220,9 @@ pub struct Stat {
     pub started: u64,
 }
 
+/// The device and the inode of a file.
+pub type FileId = (u64, u64);
+
 impl Process {
     /// Returns this process. `None` if `/proc` cannot be read.
     #[must_use]
@@ -280,6 +284,14 @@ impl Process {
     #[must_use]
     pub fn working_directory(&self) -> Option<PathBuf> {
         self.0.cwd().ok()
+    }
+
+    /// Returns the identity of the file that the process executes, even if that file was deleted. `None` if this
+    /// process may not look into the other one.
+    #[must_use]
+    pub fn binary(&self) -> Option<FileId> {
+        let file = fs::metadata(format!("/proc/{}/exe", self.id())).ok()?;
+        Some((file.dev(), file.ino()))
     }
 
     /// Returns the resident set size (RSS) in bytes.

@@ -15,7 +15,7 @@ use std::process::Child;
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, geteuid, getrlimit, kill_process_group, setrlimit};
 use scrimp_model::name::Port;
-use scrimp_sys::procfs::{self, Process, Stat};
+use scrimp_sys::procfs::{self, FileId, Process, Stat};
 use serde::{Deserialize, Serialize};
 
 use super::Remaining;
@@ -121,6 +121,13 @@ impl Family {
     pub(super) fn has_socket(self, port: Port) -> bool {
         let sockets = procfs::sockets_at(port.get()).unwrap_or_default();
         self.members().any(|(process, _)| process.has_any(&sockets))
+    }
+
+    /// Returns whether the program's main process or one of its descendants is a command of scrimp, such as `scrimp
+    /// php`, that runs another binary than `current`.
+    pub(super) fn runs_other_scrimp(self, current: FileId) -> bool {
+        let commands = self.members().filter(|(_, stat)| stat.name == "scrimp");
+        commands.filter_map(|(process, _)| process.binary()).any(|binary| binary != current)
     }
 }
 

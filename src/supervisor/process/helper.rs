@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, WaitId, WaitIdOptions, setsid, waitid};
 use scrimp_model::name::Port;
+use scrimp_sys::procfs::FileId;
 use scrimp_sys::users;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -53,6 +54,8 @@ pub(super) enum Task {
     Start(ProcessSpec, Vec<(String, Port)>),
     /// See [`Family::has_socket`].
     HasSocket(Family, Port),
+    /// See [`Family::runs_other_scrimp`].
+    RunsOtherScrimp(Family, FileId),
     /// Sends SIGTERM to the program's process groups. See [`Family::terminate`].
     Terminate { family: Family, terminated: BTreeSet<u32>, spares_jobs: bool },
     /// See [`Family::kill`].
@@ -80,6 +83,7 @@ impl Task {
                 return Err(spec.explain(with_huge_pages(|| command.exec())));
             }
             Self::HasSocket(family, port) => json!(family.has_socket(port)),
+            Self::RunsOtherScrimp(family, current) => json!(family.runs_other_scrimp(current)),
             Self::Terminate { family, terminated, spares_jobs } => json!(family.terminate(terminated, spares_jobs)),
             Self::Kill(family) => json!(family.kill()),
         })

@@ -36,6 +36,7 @@ use scrimp_config::{ProcessConfig, ProgramConfig};
 use scrimp_model::name::{Port, ProgramName, Release};
 use scrimp_model::tunnel::USES_MAX;
 use scrimp_sys::inherited::{self, PassedSocket};
+use scrimp_sys::procfs::FileId;
 use scrimp_sys::users;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -101,6 +102,8 @@ pub(super) enum Request {
     /// Returns whether the last `Read` request for this program has found the same settings, release and environment
     /// variables as those in use.
     IsUnchanged(ProgramName),
+    /// Returns whether a process of the program is a command of scrimp that runs another binary than this one.
+    RunsOtherScrimp(u32, FileId),
 }
 
 /// The processes that are left of a program after a [`Request::Terminate`].
@@ -381,6 +384,7 @@ mod tests {
             Request::Release(7),
             Request::Hold,
             Request::IsUnchanged(name()),
+            Request::RunsOtherScrimp(7, (2049, 12)),
         ];
         let errors = [
             CommandError::Config("no".into()),

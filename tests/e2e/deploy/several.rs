@@ -4,6 +4,7 @@ use std::fs;
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -323,6 +324,45 @@ fn upgrade_of_the_only_backend_keeps_its_program_and_fails_no_request() {
         });
         assert!(exists(&site, "shop.stopped"));
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn status_lists_the_programs_that_an_upgrade_has_not_reached() {
+    require::root();
+    let mut site = site("");
+    let binary = site.cluster.path("scrimp");
+    let install = || {
+        let _ = fs::remove_file(&binary);
+        // Copy in another process. A child of a parallel test could inherit the open file, and prevent its execution.
+        assert!(Command::new("cp").arg(support::program()).arg(&binary).status().unwrap().success());
+    };
+    install();
+    site.cluster.program.clone_from(&binary);
+
+    // The program `shop` runs scrimp as another user, and as the child of a shell.
+    let shop = worker(&site, "shop", &format!("{} demo-app --name shop & wait", binary.display()));
+    let config = shop + &worker(&site, "jobs", "exec sleep 1000") + &app(&site, "shop", "program = 'shop'");
+    let bind = format!("127.0.0.1:{}", support::free_port());
+    let backend = site.cluster.start("backend", "a", &config, &["--bind", &bind]);
+    site.lb.wait_ready_backends("shop", 1);
+    let old_programs = || {
+        let is_old = |name: &&str| program(&backend, name)["runs_old_scrimp"] == true;
+        ["shop", "jobs"].into_iter().filter(is_old).collect::<Vec<_>>()
+    };
+
+    let mut successor = Successor::alongside(&backend);
+    backend.wait_json("/v1/status", "the new process responds", |status| status["old_launcher"].is_string());
+    assert!(old_programs().is_empty(), "the binary has not changed");
+
+    install();
+    successor.upgrade(&backend);
+    assert_eq!(old_programs(), ["shop"]);
+    let (_, status) = backend.command("status");
+    assert!(status.contains("run `scrimp restart shop`"), "{status}");
+
+    backend.expect("restart shop", 0, &[]);
+    assert!(old_programs().is_empty());
 }
 
 #[test]

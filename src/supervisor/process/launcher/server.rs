@@ -265,6 +265,10 @@ impl Server {
                 let run = self.find(id)?;
                 Task::HasSocket(run.family, port).run(run.account.as_ref()).ok()?
             }
+            Request::RunsOtherScrimp(id, current) => {
+                let run = self.find(id)?;
+                Task::RunsOtherScrimp(run.family, current).run(run.account.as_ref()).ok()?
+            }
             Request::Terminate { id, spares_jobs } => {
                 let mut run = self.find(id)?;
                 let remaining = run.terminate(spares_jobs);
