@@ -5,10 +5,14 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::Parser as _;
 use scrimp_model::name::{ProgramName, Release, SiteName};
+use scrimp_model::redact;
+use scrimp_model::version::VERSION;
 use serde::{Deserialize, Serialize};
 
 use super::app::PositionedApp;
+use super::args::Cli;
 use super::error::{ErrorCollector, SourcePosition};
 use super::section::{Section, unknown};
 use super::site::Site;
@@ -415,8 +419,32 @@ impl ProgramTables {
                 );
                 config_errors.add(table.position.clone(), message);
             }
+
+            if let Err(message) = check_scrimp_command(&table.process) {
+                config_errors.add(table.position.key("command"), message);
+            }
         }
     }
+}
+
+/// Fails if the program is a command of scrimp, such as `scrimp php`, that this version cannot parse. That refuses a
+/// downgrade to a version without one of its flags, which would otherwise fail only at the program's next start.
+fn check_scrimp_command(process: &ProcessConfig) -> Result<(), String> {
+    let is_scrimp = process.executable().file_name().is_some_and(|name| name == "scrimp");
+    if !is_scrimp || process.command.len() == 1 {
+        return Ok(());
+    }
+
+    // clap also returns an error for `--help` and `--version`, which it would print to standard output.
+    let error = match Cli::try_parse_from(&process.command) {
+        Err(error) if error.use_stderr() => error.render().to_string(),
+        _ => return Ok(()),
+    };
+
+    // Keep only the first paragraph of clap's message. The others have tips and the usage.
+    let lines: Vec<&str> = error.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
+    let reason = redact::urls_in(lines.join(" ").trim_start_matches("error: "));
+    Err(format!("scrimp {VERSION} cannot run this ({reason}): correct the command, or install a version that has it"))
 }
 
 /// Returns the site whose file contains `position`, or `None` if it is in the main file or comes from a flag.

@@ -366,6 +366,33 @@ fn status_lists_the_programs_that_an_upgrade_has_not_reached() {
 }
 
 #[test]
+fn version_without_a_programs_command_or_flag_does_not_take_over() {
+    let site = site("");
+    let config = |words: &str| {
+        let command: Vec<String> = [support::program()].into_iter().chain(words.split(' ').map(String::from)).collect();
+        format!("[program]\ncommand = {command:?}\n{}", app(&site, "shop", ""))
+    };
+    let bind = format!("127.0.0.1:{}", support::free_port());
+    let backend = site.cluster.start("backend", "a", &config("demo-app --name shop"), &["--bind", &bind]);
+    site.lb.wait_ready_backends("shop", 1);
+
+    // After a downgrade, the new process finds words in the file that only a later version has.
+    for (words, unknown) in [("php public --later", "'--later'"), ("ruby public", "'ruby'")] {
+        fs::write(&backend.config, config(words)).unwrap();
+        let (file, key) = (backend.config.to_str().unwrap(), site.cluster.key.to_str().unwrap());
+        let (status, output) = run(&["check", "--role", "backend", "--key", key, "--config", file]);
+        assert!(status.code() == Some(78) && output.contains(unknown), "{status}: {output}");
+
+        backend.signal(Signal::USR2);
+        eventually("the takeover is refused", || {
+            let problems = backend.problems();
+            problems.contains("could not replace this process") && problems.contains(unknown)
+        });
+    }
+    assert_eq!(get(&site, "shop", "/").unwrap().0, 200);
+}
+
+#[test]
 #[ignore = "needs root"]
 fn eight_idle_programs_add_little_memory() {
     require::root();
