@@ -24,7 +24,7 @@ use scrimp_model::app::{AppState, Transport};
 use scrimp_model::backend::{BackendHealth, ConnectFailure};
 use scrimp_model::certificate::covers;
 use scrimp_model::member::{NodeId, Role, Roster};
-use scrimp_model::name::{DomainPattern, NodeName, Port};
+use scrimp_model::name::{DomainPattern, HTTP_PORT, NodeName, Port};
 use scrimp_model::outlier::Severity;
 use scrimp_model::pool::{AutoHttps, Endpoint, EndpointKey, Pools, Refused, Route, Unreachable};
 use scrimp_report::problem::{Alerting, Board, Impact, Kind, Problem, Summary};
@@ -181,6 +181,7 @@ fn update(sources: &Sources, now: SystemTime) {
 /// problems already give as their cause.
 fn set_routing<'a>(sources: &Sources, roster: &'a Roster, pools: &Pools) -> Vec<&'a NodeName> {
     const NO_CERTIFICATE: Kind = Kind::new("no-certificate", Alerting::Shared("certificate")).logged_after(START_DELAY);
+    const UNUSED_CERTIFICATE: Kind = Kind::new("unused-certificate", Alerting::Never).logged_after(START_DELAY);
     const FAILING_APP: Kind = Kind::new("failing-app", Alerting::Site(Harm::Errors));
 
     let board = &*sources.problems;
@@ -197,6 +198,7 @@ fn set_routing<'a>(sources: &Sources, roster: &'a Roster, pools: &Pools) -> Vec<
 
     let certificates = show::certificates(sources);
     board.set(NO_CERTIFICATE, certificates.iter().flat_map(|reports| without_certificate(pools, reports)));
+    board.set(UNUSED_CERTIFICATE, certificates.iter().flat_map(|reports| unused_certificates(pools, reports)));
 
     reported_nodes
 }
@@ -540,6 +542,33 @@ fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec
     };
 
     routes.filter_map(|route| Some(problem(route)?.awaits(Awaited::site(route.site_name())))).collect()
+}
+
+/// Returns a problem for each certificate file that serves no site, while an application without `domains` gets the
+/// requests for its hosts on port 80. Only routes with a domain are served on port 443 too.
+fn unused_certificates(pools: &Pools, certificates: &[CertificateReport]) -> Vec<Problem> {
+    let routes = || pools.routes.iter().filter(|route| route.transport == Transport::Http);
+    let Some(any_host) = routes().find(|route| route.listen == HTTP_PORT && route.domain.is_none()) else {
+        return Vec::new();
+    };
+    let app = &any_host.pool.app;
+
+    let is_used = |report: &CertificateReport| {
+        routes().any(|route| match &route.domain {
+            Some(domain) => is_covered(&[report], domain),
+            None => route.listen != HTTP_PORT,
+        })
+    };
+    let problem = |report: &CertificateReport| {
+        let file = &report.file;
+        let text = format!(
+            "the certificate {file} is unused: application {app} has no `domains`, so it is not served over HTTPS"
+        );
+        Problem::new(file, text).with_remedy(format!("list the certificate's hosts in `domains` of {app}"))
+    };
+
+    let files = certificates.iter().filter(|report| report.state == CertificateState::File);
+    files.filter(|report| !is_used(report)).map(problem).collect()
 }
 
 /// Whether one of the certificates covers `domain`, or may cover it.

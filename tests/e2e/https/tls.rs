@@ -145,6 +145,23 @@ fn status_names_a_taken_port_80() {
 
 #[test]
 #[ignore = "needs namespaces"]
+fn status_says_that_a_certificate_needs_an_application_with_domains() {
+    require::sandbox();
+    let authority = Authority::new();
+    let certificate = authority.site("site", &["a.example"]);
+    let cluster = Cluster::new();
+    let origin = Origin::http_line("origin");
+    let lb = cluster.balancer("lb", &setting(&certificate.files));
+
+    let _any_host = cluster.backend("one", &[&format!("web:{}", origin.port())]);
+    lb.wait_problem(&["site.pem is unused", "application web has no `domains`"]);
+
+    let _with_domain = cluster.backend("two", &[&format!("shop:{},domain=a.example", origin.port())]);
+    lb.wait_no_problem();
+}
+
+#[test]
+#[ignore = "needs namespaces"]
 fn application_of_port_80_is_served_on_port_443_too() {
     require::sandbox();
     let authority = Authority::new();
