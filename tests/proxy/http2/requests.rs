@@ -285,6 +285,23 @@ fn truncated_responses_are_reset() {
     }
 }
 
+/// The crate `h2` rejects these targets before scrimp sees them. If the lists change, update routing.md.
+#[test]
+fn only_the_documented_characters_reset_a_stream() {
+    let origin = Origin::http_line("origin");
+    let proxy = HttpProxy::new(&[origin.address]);
+    let mut client = proxy.http2_client();
+    let mut streams = (1..).step_by(2);
+
+    for (start, documented) in [("/a", "<>`"), ("/?a", "\"<>")] {
+        let is_reset = |character: &char| {
+            let response = client.ask(streams.next().unwrap(), &format!("{start}{character}b"));
+            response.reset == Some(PROTOCOL_ERROR)
+        };
+        assert_eq!(('!'..='~').filter(is_reset).collect::<String>(), documented, "after {start}");
+    }
+}
+
 #[test]
 fn missing_backends_get_fitting_error_pages() {
     let proxy = TestProxy::with(|config| config.timeouts.response = Duration::from_millis(200));
