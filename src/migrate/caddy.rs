@@ -16,7 +16,7 @@ use scrimp_model::name::{DomainPattern, HTTP_PORT, HTTPS_PORT, Port};
 use super::FileSource;
 use super::handling::Handling;
 use super::json::Json;
-use super::notes::UNKNOWN;
+use super::notes::{ERROR_PAGES, UNKNOWN};
 use super::plan::{ONE_ADDRESS, Origin, Plan, Redirect, Setting};
 use super::site::Site;
 
@@ -212,13 +212,7 @@ fn server_settings(server: &Json, plan: &mut Plan) {
             | "metrics"
             | "enable_full_duplex"
             | "trusted_proxies_strict" => plan.notes.skip(key, BY_ITSELF),
-            "errors" => {
-                list(
-                    plan,
-                    value,
-                    "scrimp shows a page of your own if an application cannot respond: set lb.error-page",
-                );
-            }
+            "errors" => list(plan, value, ERROR_PAGES),
             _ => list(plan, value, UNKNOWN),
         }
     }

@@ -142,7 +142,11 @@ impl Handling {
             (Action::Pass(old), Action::Pass(new)) if old.upstream.serves_files() && !new.upstream.serves_files() => {
                 false
             }
-            (Action::Pass(old), Action::Pass(target)) if old == target => !new.keys.removes_headers_of(&self.keys),
+            (Action::Pass(old), Action::Pass(target)) if old == target => {
+                // A browser runs the scripts in an uploaded page, unless `Content-Disposition` makes it a download.
+                let displays_download = old.upstream.serves_files() && !new.keys.has_disposition_of(&self.keys);
+                displays_download || !new.keys.removes_headers_of(&self.keys)
+            }
             (Action::Pass(old), Action::Pass(target)) => {
                 !is_suffixed || (target.upstream.serves_files() && !old.upstream.is_single_file())
             }

@@ -160,6 +160,12 @@ impl Keys {
         old.request_headers.iter().all(|(name, header)| self.request_headers.get(name) == Some(header))
     }
 
+    /// Whether these values keep the response header `Content-Disposition` of `old`, if it has one.
+    pub(super) fn has_disposition_of(&self, old: &Self) -> bool {
+        let disposition = old.sent_headers().find(|(name, _)| *name == "content-disposition");
+        disposition.is_none_or(|disposition| self.sent_headers().any(|header| header == disposition))
+    }
+
     /// Whether an application rule can change the settings `current` into `self`. A rule cannot change compression or
     /// buffering, and cannot undo the change of a request header.
     pub(super) fn can_follow(&self, current: &Self) -> bool {

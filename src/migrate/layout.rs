@@ -356,7 +356,12 @@ impl<'s> Layout<'s> {
         // case, so a rule for one spelling would also change the other. Add it only if the old server treated both
         // alike.
         let may_imitate = !probe.has_other_case || (ignores_case && !matches!(old.action, Action::Redirect(..)));
-        if may_imitate && (!is_done || draft.exposes(sample)) {
+
+        // `ignores_case` says nothing about paths with an extension. A rule for `/a.Html` would undo the one for
+        // `/a.html`, and lose its headers. Only a protection is worth that.
+        let would_undo_rule = probe.has_other_case && !probe.conditions.extensions.is_empty();
+        let needs_rule = !is_done && !would_undo_rule;
+        if may_imitate && (needs_rule || draft.exposes(sample)) {
             draft.imitate(&selector, sample, domains);
         }
         if draft.exposes(sample) {

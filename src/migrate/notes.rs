@@ -13,6 +13,10 @@ pub(super) const UNKNOWN: &str = "`scrimp migrate` does not know this: see wheth
 pub(super) const ONLY_HTTP: &str =
     "scrimp passes on only HTTP and gRPC. For PHP, run `scrimp php DIRECTORY` as the program: see guides/php.md";
 
+/// The message for a custom error page.
+pub(super) const ERROR_PAGES: &str =
+    "scrimp has two custom error pages: 404.html in the directory of `files`, and lb.error-page for 502 to 504";
+
 /// Maximum number of characters of the input that a message quotes.
 const SHOWN_CHARS_MAX: usize = 100;
 

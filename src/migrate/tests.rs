@@ -312,6 +312,70 @@ fn public_file_keeps_the_application() {
 }
 
 #[test]
+fn public_file_without_a_root_keeps_the_application() {
+    for path in ["/favicon.ico", "/robots.txt"] {
+        let location = |inner: &str| site_text(&format!("location {path} {{ {inner} }}"));
+        assert!(reached(&location("access_log off; log_not_found off;"), "/").is_some(), "{path}");
+
+        for protection in ["deny all;", "return 404;", "try_files /none =403;"] {
+            assert_eq!(reached(&location(protection), &format!("{path}2")), None, "{path} {protection}");
+        }
+    }
+}
+
+#[test]
+fn each_site_with_fastcgi_gets_the_hint_for_php() {
+    let front = "root /srv; index index.php; location / { try_files $uri $uri/ /index.php?$args; }";
+    for php in [
+        "location ~ \\.php$ { try_files $fastcgi_script_name =404; fastcgi_pass unix:/php; }",
+        "location ~ [^/]\\.php(/|$) { fastcgi_pass unix:/php; }",
+        "location ~ \\.php$ { if (-f $request_filename) { fastcgi_pass unix:/php; } }",
+        "if ($http_a) { return 403; } location ~ \\.php$ { fastcgi_pass unix:/php; }",
+    ] {
+        let notes = translated(&format!("server {{ {front} {php} }}")).1;
+        assert!(notes.contains("fastcgi_pass") && notes.contains("`scrimp php DIRECTORY`"), "{php}\n{notes}");
+    }
+}
+
+#[test]
+fn source_of_caddy_templates_is_not_served() {
+    let templates = r#"{"handle": [{"handler": "templates"}]}"#;
+    for source in [r#"{"handle": [{"handler": "file_server", "root": "/srv"}]}"#, &to_app("", "10.0.0.5:80")] {
+        let (config, notes) = caddy(&[templates, source]);
+        assert!(!config.contains("[[app]]\n") && notes.contains("would send their source"), "{config}{notes}");
+    }
+}
+
+#[test]
+fn download_stays_a_download() {
+    let download = "add_header Content-Disposition attachment;";
+    let config =
+        |location: &str| translated(&format!("server {{ root /srv; location {location} {{ {download} }} }}")).0;
+
+    for location in ["~ \\.(html|svg)$", "~* \\.(html|svg)$", "~ ^/up/.*\\.svg$", "/up/"] {
+        let config = config(location);
+        assert!(config.contains(r#"Content-Disposition" = "attachment""#), "{location}\n{config}");
+    }
+
+    // No rule can match all paths of these locations, so only an application with the header may remain.
+    for location in ["~ /up/[0-9]+", "/up"] {
+        let config = config(location);
+        assert_eq!(config.matches("files = ").count(), config.matches("attachment").count(), "{location}\n{config}");
+    }
+}
+
+#[test]
+fn page_for_404_gets_the_advice_for_files() {
+    let errors = r#""errors": {"routes": [{"match": [{"expression": "{http.error.status_code} in [404]"}]}]}"#;
+    let caddy = caddy_text(&[&to_app("", "10.0.0.5:80")]).replace(r#""listen""#, &format!(r#"{errors}, "listen""#));
+
+    for text in [caddy, site_text("error_page 404 /missing.html;")] {
+        let notes = translated(&text).1;
+        assert!(notes.contains("404.html in the directory of `files`"), "{notes}");
+    }
+}
+
+#[test]
 fn protected_file_stays_closed() {
     for inner in [
         "alias /srv/a.txt; deny all;",

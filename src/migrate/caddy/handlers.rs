@@ -32,6 +32,7 @@ const PROXY: &str = "dynamic_upstreams flush_interval handler headers health_che
 const UNKNOWN_HANDLER: &str = "scrimp cannot follow this, and it may refuse requests";
 const ONLY_STRIPS: &str = "scrimp only strips the path of an application: let it serve the path that clients see";
 const NO_FILES: &str = "`files` serves one directory at a plain path, with index.html";
+const NO_TEMPLATES: &str = "scrimp renders no templates, and would send their source";
 const FORWARD_AUTH: &str = "forward_auth is not translated: give the login server an [[app]] with `auth-path`, and this \
     application `auth` with that server's domain, see guides/single-sign-on.md";
 
@@ -151,6 +152,7 @@ impl<'j> Run<'_, 'j> {
                 }
             }
             "rewrite" => return unknown(ONLY_STRIPS),
+            "templates" => return unknown(NO_TEMPLATES),
 
             // The remaining handlers change the request or its response, and pass it on.
             "authentication" => {
@@ -178,7 +180,7 @@ impl<'j> Run<'_, 'j> {
             }
             "vars" if handler.get("root").is_some() => self.state.root = handler.text_of("root").unwrap_or_default(),
             name @ ("vars" | "tracing" | "map" | "log_append") => self.plan.notes.skip(name, BY_ITSELF),
-            "push" | "templates" => list(self.plan, handler, UNKNOWN),
+            "push" => list(self.plan, handler, UNKNOWN),
 
             _ => {
                 for key in others(handler, "handler") {

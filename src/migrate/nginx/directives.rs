@@ -3,7 +3,7 @@
 //! request, or hide a path of the application. Add it to `UNNEEDED` only if no argument can make it change a response.
 
 use super::parse::Directive;
-use crate::notes::{Notes, UNKNOWN};
+use crate::notes::{ERROR_PAGES, Notes, UNKNOWN};
 use crate::plan::Plan;
 
 pub(super) const BY_ITSELF: &str = "scrimp does this by itself";
@@ -105,10 +105,7 @@ const LISTED: &[(&str, &str)] = &[
          proxy_cookie_flags proxy_ignore_headers more_set_headers more_clear_headers add_trailer add_before_body \
          add_after_body ssi userid proxy_force_ranges charset server_name_in_redirect",
     ),
-    (
-        "scrimp shows a page of your own if an application cannot respond: set lb.error-page to its file",
-        "error_page proxy_intercept_errors",
-    ),
+    (ERROR_PAGES, "error_page proxy_intercept_errors"),
     ("scrimp passes each request on once, and unchanged: let the application do this", "mirror mirror_request_body"),
     ("scrimp does not proxy this: leave it to nginx", "mail rtmp"),
     (

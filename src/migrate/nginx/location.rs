@@ -13,7 +13,7 @@ use super::steps::{self, Visit};
 use super::upstream::{Upstreams, upstream};
 use crate::handling::{Action, Handling, Target};
 use crate::keys::Keys;
-use crate::notes::Line;
+use crate::notes::{Line, ONLY_HTTP};
 use crate::pattern::Pattern;
 use crate::plan::{Plan, Setting};
 use crate::probe::Mentions;
@@ -272,12 +272,19 @@ impl<'d> Location<'d> {
             plan.notes.list(&directive.position, &directive.text(), INTERNAL);
         }
 
+        report_other_protocols(directive, plan);
+
         // Even if scrimp's setting `files` cannot express the location as a directory, the location may be translatable
         // as one that serves a single file.
         let mut content = content(directive, &scope, upstreams, plan);
         if matches!(content, Err((_, NO_FILES)))
             && !matches!(kind, Kind::Regex | Kind::Named)
             && let Some(file) = single_file(directive, text, &scope)
+        {
+            content = Ok(Content::Files(file));
+        }
+        if matches!((&content, kind), (Ok(Content::Nothing), Kind::Prefix | Kind::Final))
+            && let Some(file) = public_file_in_default_root(directive, text, &scope)
         {
             content = Ok(Content::Files(file));
         }
@@ -372,6 +379,20 @@ impl<'d> Location<'d> {
     }
 }
 
+/// Whether a directive passes requests on with FastCGI, uwsgi or another protocol that scrimp does not speak.
+fn has_other_protocol(directive: &Directive) -> bool {
+    directive.name.ends_with("_pass") && !["proxy_pass", "grpc_pass"].contains(&directive.name.as_str())
+}
+
+/// Reports each directive like `fastcgi_pass` in a location and its `if` blocks. The sample requests cannot do that,
+/// because they report only the first line that scrimp cannot translate.
+fn report_other_protocols(location: &Directive, plan: &mut Plan) {
+    let conditional = location.inner().iter().filter(|inner| inner.name == "if").flat_map(Directive::inner);
+    for pass in location.inner().iter().chain(conditional).filter(|directive| has_other_protocol(directive)) {
+        plan.notes.list(&pass.position, &pass.text(), ONLY_HTTP);
+    }
+}
+
 /// Returns the source of a location's responses. The error is a line that scrimp cannot translate.
 fn content<'d>(
     location: &'d Directive,
@@ -384,6 +405,7 @@ fn content<'d>(
     let fallback = tries.and_then(|tries| tries.args.last());
 
     match (pass, tries) {
+        (Some(pass), _) if has_other_protocol(pass) => Err((pass.line(), NO_BACKEND)),
         (Some(_), Some(tries)) => {
             Err((tries.line(), "scrimp cannot let a file decide whether a backend gets a request"))
         }
@@ -393,7 +415,7 @@ fn content<'d>(
             Err((pass.line(), NO_BACKEND))
         }
         (Some(pass), None) => {
-            let (protocol, host, uri) = split(pass).ok_or_else(|| (pass.line(), crate::notes::ONLY_HTTP))?;
+            let (protocol, host, uri) = split(pass).ok_or_else(|| (pass.line(), ONLY_HTTP))?;
             let upstream = upstream(upstreams, pass, host, protocol, plan).ok_or_else(|| (pass.line(), NO_BACKEND))?;
 
             if protocol.is_tls() {
@@ -474,6 +496,16 @@ fn single_file(location: &Directive, path: &str, scope: &Scope<'_>) -> Option<Ta
 
     let upstream = Upstream::new(Protocol::Http).with_local(Local::File(root.arg(0).to_owned()));
     (is_fixed && is_plain).then(|| Target { upstream: Rc::new(upstream), stripped: String::new() })
+}
+
+/// Returns the target for a location like `/favicon.ico` without a `root`, which nginx serves from its default root.
+/// Sites write such a location to quiet the log. Returns `None` for any other path, whose 404 may be a protection.
+fn public_file_in_default_root(location: &Directive, path: &str, scope: &Scope<'_>) -> Option<Target> {
+    let is_public = ["/favicon.ico", "/robots.txt"].contains(&path);
+    let is_plain = location.find("try_files").is_none() && scope.named_error_page.is_none();
+
+    let upstream = Upstream::new(Protocol::Http).with_local(Local::File("html".to_owned()));
+    (is_public && is_plain).then(|| Target { upstream: Rc::new(upstream), stripped: String::new() })
 }
 
 /// Splits the argument of `proxy_pass` or `grpc_pass` into protocol, host and path. Returns `None` for other protocols.
