@@ -78,6 +78,8 @@ use crate::http::own_response::OwnResponse;
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::http::request_id::REQUEST_ID;
+use crate::limit::fair_queue::Work;
+use crate::limit::scheduler;
 use crate::log::requests::{Entry, RuleOutcome};
 use crate::rules::{self, AppRules, RequestContext, ResponseContext, Verdict};
 use crate::upstream::http1_pool::Upstream;
@@ -138,6 +140,11 @@ pub(super) fn run_phases<S: Server>(
     let target = Target::read(client, &mut head);
     let route = route::find(client, &target.host, &target.path, target.is_from_https);
 
+    // From here on, the site pays for the worker's time. An HTTP/2 request need not yield for that, because its later
+    // phases run in a new task.
+    let owner = route.as_ref().ok().map(|route| route.pool.owner);
+    let must_yield = scheduler::assign(Work::of(owner)) && !S::IS_MULTIPLEXED;
+
     // 3. Apply the balancer's rules.
     let pool = route.as_ref().map(|route| &*route.pool);
     let verdict = rules::on_request(&RequestContext { client, head: &head, target: &target, pool });
@@ -161,6 +168,10 @@ pub(super) fn run_phases<S: Server>(
         let request = &mut *panic_log.request;
         #[cfg(test)]
         assert!(request.path().as_deref() != Some(PANIC_PATH), "a test wants this panic");
+
+        if must_yield {
+            tokio::task::yield_now().await;
+        }
 
         // This is a labeled block and not a separate `async fn`, because a nested future would add to the cost of every
         // request.

@@ -35,7 +35,9 @@ use crate::io::proxy_protocol::Parsed;
 use crate::io::stream::reset_on_close;
 use crate::io::{buffer, proxy_protocol, splice};
 use crate::limit::admission::{Slot, Waiting};
+use crate::limit::fair_queue::Payer;
 use crate::limit::memory::{Account, Ledger};
+use crate::limit::scheduler::{self, Turns};
 use crate::listen::{ListenSocket, Listening, Sockets};
 use crate::log::requests::{Batch, Lines};
 use crate::shared::Shared;
@@ -109,6 +111,7 @@ async fn run(
     trace!("started: proxy worker {index}");
     tokio::task::spawn_local(heartbeat::beat());
     tokio::task::spawn_local(keep_early_timer());
+    let mut rounds = tokio::task::spawn_local(scheduler::run_rounds());
     let mut udp_sweep = tokio::task::spawn_local(udp::sweep(Rc::clone(&worker)));
 
     let mut accepting = HashMap::new();
@@ -118,6 +121,8 @@ async fn run(
             () = shared.stop.cancelled() => break,
             // The UDP sweep returns only if it panics. Stop the worker then, because its flows would never expire.
             _ = &mut udp_sweep => break,
+            // The scheduler's task also returns only if it panics. Tasks in its queue would then wait forever.
+            _ = &mut rounds => break,
             () = shared.draining.cancelled(), if !worker.is_ending.get() => {
                 worker.is_ending.set(true);
                 worker.is_stopping.set(shared.admission.is_draining());
@@ -238,9 +243,10 @@ impl Worker {
         });
 
         for socket in sockets.iter() {
-            accepting
-                .entry(socket.socket.key())
-                .or_insert_with(|| tokio::task::spawn_local(Rc::clone(self).accept(socket.clone())).abort_handle());
+            accepting.entry(socket.socket.key()).or_insert_with(|| {
+                let task = scheduler::in_turns(Payer::default(), Rc::clone(self).accept(socket.clone()));
+                tokio::task::spawn_local(task).abort_handle()
+            });
         }
     }
 
@@ -277,6 +283,9 @@ impl Worker {
                 Ok((client, peer)) => {
                     delay = ACCEPT_BACKOFF.initial;
                     self.admit(port, client, peer);
+                    if scheduler::is_turn_over() {
+                        tokio::task::yield_now().await;
+                    }
                 }
                 Err(error) => {
                     self.shared.counters.accept_failures.inc();
@@ -348,7 +357,7 @@ impl Worker {
         }
 
         let worker = Rc::clone(self);
-        self.spawn(guard.slot.at(), async move {
+        self.spawn(guard.slot.at(), guard.payer(), async move {
             let _buffers = guard.account().charge(3 * proxy_protocol::V2_BYTES_MAX);
             match worker.proxied_address(&client, peer).await {
                 Some(source) => {
@@ -364,15 +373,18 @@ impl Worker {
     }
 
     /// Spawns `task` for the connection at position `at` in the table of clients. An eviction of the connection aborts
-    /// it.
-    fn spawn(self: &Rc<Self>, at: u32, task: impl Future<Output = ()> + 'static) {
+    /// it. The task's CPU time is charged to `payer`, until the task finds its site.
+    fn spawn(self: &Rc<Self>, at: u32, payer: Payer, task: impl Future<Output = ()> + 'static) {
         let worker = Rc::clone(self);
         // Box the task and wrap it with `poll_fn` to save memory: an `async` block around it would reserve space for
         // its future twice.
         let mut task = Box::pin(task);
+        let mut turns = Turns::new(payer);
         let task = poll_fn(move |cx| {
-            ready!(worker.poll_memory(cx, Some(at)));
-            task.as_mut().poll(cx)
+            turns.poll(cx, |cx| {
+                ready!(worker.poll_memory(cx, Some(at)));
+                task.as_mut().poll(cx)
+            })
         });
 
         self.shared.admission.clients.set_task(at, tokio::task::spawn_local(task).abort_handle());
@@ -390,24 +402,25 @@ impl Worker {
     ) {
         let worker = Rc::clone(self);
         let at = guard.slot.at();
+        let payer = guard.payer();
 
         // Copy only the protocol out of the pools. A connection can last for hours, and must not keep old pools alive.
         match self.with_pools(|pools| PortProtocol::of(pools.tcp_port_routes(port))) {
             PortProtocol::Tcp { is_by_name } => {
-                self.spawn(at, tcp::serve(worker, client, peer, port, is_by_name, since, guard));
+                self.spawn(at, payer, tcp::serve(worker, client, peer, port, is_by_name, since, guard));
             }
             PortProtocol::Http if self.shared.tls.is_tls_port(port, &self.shared.config.load()) => {
-                self.spawn(at, async move {
-                    let shared = &worker.shared;
-                    if let Some(client) = shared.tls.server.accept(shared, guard.account(), client, port, since).await {
+                self.spawn(at, payer, async move {
+                    let server = &worker.shared.tls.server;
+                    if let Some(client) = server.accept(&worker, guard.account(), client, port, since).await {
                         // Restart the clock, so that the handshake does not count against the timeout for the first
                         // request.
                         let serving = http1::serve(Rc::clone(&worker), client, peer, port, Instant::now(), guard);
-                        worker.spawn(at, serving);
+                        worker.spawn(at, scheduler::payer(), serving);
                     }
                 });
             }
-            PortProtocol::Http => self.spawn(at, http1::serve(worker, client.into(), peer, port, since, guard)),
+            PortProtocol::Http => self.spawn(at, payer, http1::serve(worker, client.into(), peer, port, since, guard)),
             PortProtocol::None => {}
         }
     }

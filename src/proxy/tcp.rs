@@ -22,7 +22,9 @@ use tokio::time::{Instant, sleep};
 use crate::forward::attempt::{AttemptError, FailedAttempt};
 use crate::io::proxy_protocol;
 use crate::io::stream::{Stream, reset_on_close};
+use crate::limit::fair_queue::Work;
 use crate::limit::memory::{Account, Charge};
+use crate::limit::scheduler;
 use crate::settings::Config;
 use crate::tcp::relay::{Endpoint, Payload};
 use crate::tls::{self, BackendHello};
@@ -121,6 +123,8 @@ fn connect(
             reset_on_close(&client);
             return None;
         };
+        scheduler::assign(Work::Site(pool.owner));
+
         // The pool may be replaced while the client waits, even by that of another application. So check the IP
         // allowlist again at each lookup.
         let current = || current_pool(&worker, port, name.as_ref()).filter(|pool| admits(&worker, pool, peer, port));

@@ -40,6 +40,9 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::limit::admission::FlowSlot;
+use crate::limit::fair_queue::{ClientId, Payer, Work};
+use crate::limit::hosts::network;
+use crate::limit::scheduler;
 use crate::shared::Shared;
 use crate::udp::flow::{Entry, Flow, Listener};
 use crate::upstream::connect::{is_local_error, is_own_listener};
@@ -111,8 +114,10 @@ pub(super) async fn serve(worker: Rc<Worker>, port: Port, socket: Arc<UdpSocket>
 
     loop {
         let mut ready = listener.socket.readable().await?;
-        let batch =
-            ReadBatch { worker: &guard.worker, listener: &listener, group, pool: worker.udp_pool(port), now: None };
+        let pool = worker.udp_pool(port);
+        scheduler::assign(Work::of(pool.as_ref().map(|pool| pool.owner)));
+
+        let batch = ReadBatch { worker: &guard.worker, listener: &listener, group, pool, now: None };
         if batch.read() {
             ready.clear_ready();
         } else {
@@ -550,6 +555,8 @@ fn spawn_reply_task(worker: &Rc<Worker>, flow: &Rc<Flow>) -> AbortHandle {
     let worker = Rc::clone(worker);
     let flow = Rc::clone(flow);
     let changes_seen = worker.changes.notifications();
+    let client = ClientId::Network(network(flow.client.ip()));
+    let payer = Payer { work: Work::Site(flow.lease.backend().owner), client };
 
     let task = async move {
         let replies = pin!(forward_replies(&worker, &flow));
@@ -559,7 +566,7 @@ fn spawn_reply_task(worker: &Rc<Worker>, flow: &Rc<Flow>) -> AbortHandle {
             end_flow(&worker, &flow);
         }
     };
-    tokio::task::spawn_local(task).abort_handle()
+    tokio::task::spawn_local(scheduler::in_turns(payer, task)).abort_handle()
 }
 
 /// Forwards the backend's replies until the task is aborted, or until the backend is removed and its flows are cut.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::name::Port;
 use scrimp_model::pool::{Pool, Pools, PortRoutes};
+use scrimp_model::share::Owner;
 use scrimp_sys::inherited;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{Mutex, watch};
@@ -21,6 +22,7 @@ use crate::access::ListChanges;
 use crate::http::page::Page;
 use crate::io::notify::LocalNotify;
 use crate::limit::admission::Slot;
+use crate::limit::fair_queue::{ClientId, Payer, Work};
 use crate::limit::idle;
 use crate::limit::idle::IdleClients;
 use crate::limit::memory::{Account, Charge, Ledger};
@@ -239,6 +241,14 @@ impl Worker {
         }
     }
 
+    /// Returns the owner of the site that serves `/` of `host` at an HTTP listen port, or `None` if there is none.
+    pub(super) fn owner_of_host(&self, port: Port, host: &str) -> Option<Owner> {
+        self.with_pools(|pools| match pools.tcp_port_routes(port) {
+            Some(PortRoutes::Http(routes)) => routes.find(host, "/").map(|pool| pool.owner),
+            _ => None,
+        })
+    }
+
     /// Returns the pool of a UDP listen port.
     pub(super) fn udp_pool(&self, port: Port) -> Option<Arc<Pool>> {
         self.with_pools(|pools| match pools.ports.get(&(port, IpProtocol::Udp)) {
@@ -261,6 +271,15 @@ impl ConnectionGuard {
     /// Returns the account for all memory of the connection.
     pub(super) fn account(&self) -> &Rc<Account> {
         self.memory.account()
+    }
+
+    /// Returns the payer of the connection's CPU time while its site is not known.
+    pub(super) fn payer(&self) -> Payer {
+        let client = match self.account().network() {
+            Some(network) => ClientId::Network(network),
+            None => ClientId::Proxied(self.slot.at()),
+        };
+        Payer { work: Work::Unrouted, client }
     }
 }
 

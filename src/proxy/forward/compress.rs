@@ -1,7 +1,8 @@
 //! Compresses responses of applications that ask for it (`compress = true`).
 //!
 //! Only text is compressed, and only if the backend has not compressed it and does not forbid that. Event streams are
-//! not compressed. Nor are responses for a client address that has no memory left for an encoder.
+//! not compressed. Nor are responses for a client address that has no memory left for an encoder, or those
+//! of a site that wants more CPU time than its worker can give it.
 
 use std::io::{self, Write};
 use std::rc::Rc;
@@ -15,6 +16,7 @@ use crate::http::chunked::Output;
 use crate::http::head::{Field, Length, ResponseHead};
 use crate::http::names::tokens;
 use crate::limit::memory::{Account, Charge};
+use crate::limit::scheduler;
 
 /// Minimum length of a response that is compressed. Shorter ones hardly shrink.
 const BYTES_MIN: u64 = 1000;
@@ -96,7 +98,7 @@ impl BodyFilter for Compression {
         let mut fields = head.fields.to_vec();
         fields.push(Field { name: "vary", value: b"accept-encoding" });
 
-        self.coding = self.coding.filter(|coding| self.reserve(*coding));
+        self.coding = self.coding.filter(|coding| !scheduler::is_site_overloading() && self.reserve(*coding));
         let Some(coding) = self.coding else {
             return next.begin_response(&ResponseHead { fields: &fields, ..*head }, length);
         };

@@ -17,8 +17,8 @@ use crate::http::body::Body;
 use crate::http::head::{Length, ResponseHead, Scan};
 use crate::io::splice::Pipe;
 use crate::limit::memory::Charge;
+use crate::limit::scheduler;
 use crate::limit::temporary_file::Purpose;
-use crate::tcp::relay::TURN_BYTES;
 use crate::upstream::drain::Usage;
 use crate::upstream::http1_pool::Upstream;
 
@@ -302,6 +302,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         while let count @ 1.. = ready!(backlog.poll_send(cx, self.downstream))? {
             self.attempt.request.log(|entry| entry.add_bytes(count));
             self.progress.has_moved = true;
+            ready!(scheduler::poll_continue(cx));
         }
 
         if let Some(error) = self.interrupted {
@@ -324,7 +325,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             }
 
             match self.poll_up(cx, upstream)? {
-                Poll::Ready(Sent::Pieces) => {}
+                Poll::Ready(Sent::Pieces) => ready!(scheduler::poll_continue(cx)),
                 Poll::Ready(Sent::All) if matches!(self.down, Down::Switched) => return self.poll_down(cx, upstream),
                 Poll::Ready(Sent::All) | Poll::Pending if was_sent || self.sent == 0 => return Poll::Pending,
                 Poll::Ready(Sent::All) | Poll::Pending => return self.poll_down(cx, upstream),
@@ -433,7 +434,6 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
     /// Relays the response. Ready when all of it was sent, or when the backend has switched protocols.
     fn poll_down(&mut self, cx: &mut Context<'_>, upstream: &mut Upstream) -> Poll<Result<(), AttemptError>> {
         self.progress.waits_for_backend = false;
-        let mut turn_bytes = 0;
 
         loop {
             ready!(self.poll_splice(cx, upstream))?;
@@ -465,10 +465,9 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                         body.consume(&mut upstream.input, count);
                         self.progress.has_moved = true;
 
-                        turn_bytes += count;
-                        if turn_bytes >= TURN_BYTES {
-                            // Yield to the worker's other connections, which are not served during compression and TLS.
-                            cx.waker().wake_by_ref();
+                        if !body.is_done() && scheduler::poll_continue(cx).is_pending() {
+                            // Record the yield as waiting for the backend, so that the delay is not blamed on a slow
+                            // client.
                             self.progress.waits_for_backend = true;
                             return Poll::Pending;
                         }
@@ -525,7 +524,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             return Poll::Ready(Ok(()));
         };
 
-        let mut turn_bytes = 0;
+        let mut has_spliced = false;
         while let Some(remaining @ 1..) =
             body.spliceable_bytes().map(|unread| unread + pipe.as_ref().map_or(0, Pipe::held) as u64)
         {
@@ -545,8 +544,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 continue;
             }
 
-            if turn_bytes >= TURN_BYTES {
-                cx.waker().wake_by_ref();
+            if has_spliced && scheduler::poll_continue(cx).is_pending() {
                 // This only yields to other connections. Record it as waiting for the backend, so that the delay is not
                 // blamed on a slow client.
                 progress.waits_for_backend = true;
@@ -557,7 +555,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             match filled {
                 Poll::Ready(Ok(count @ 1..)) => {
                     body.skip(count);
-                    turn_bytes += count;
+                    has_spliced = true;
                     progress.has_moved = true;
                 }
                 // Release the pipe, so that other connections can use it while nothing arrives.

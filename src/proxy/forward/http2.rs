@@ -27,6 +27,7 @@ use crate::http2::frames::PIECE_BYTES;
 use crate::http2::incoming_body::IncomingBody;
 use crate::io::buffer::consume;
 use crate::limit::memory::Charge;
+use crate::limit::scheduler;
 use crate::upstream::drain::Usage;
 use crate::upstream::http2_pool::StreamPermit;
 
@@ -279,6 +280,7 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
                 self.permit.connection.wire.with_meter(|meter| meter.count_sent(piece.len()));
                 self.up.is_done = self.send.send_data(piece, false).is_err();
                 self.progress.has_moved = true;
+                ready!(scheduler::poll_continue(cx));
                 continue;
             }
 
@@ -331,6 +333,13 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
                         consume(piece, count);
                         body.release_window(count);
                         self.progress.has_moved = true;
+
+                        if scheduler::poll_continue(cx).is_pending() {
+                            // Record the yield as waiting for the backend, so that the delay is not blamed on a slow
+                            // client.
+                            self.progress.waits_for_backend = true;
+                            return Poll::Pending;
+                        }
                         continue;
                     }
 

@@ -11,7 +11,7 @@
 
 use std::future::poll_fn;
 use std::ops::ControlFlow::{self, Break, Continue};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use scrimp_model::backend::Backend;
@@ -29,6 +29,7 @@ use crate::http::body_timeout::BodyTimeout;
 use crate::http::head::Length;
 use crate::http::page::Page;
 use crate::http::request::Request;
+use crate::limit::scheduler;
 use crate::limit::temporary_file::{FileError, Purpose, TemporaryFile};
 use crate::rules;
 use crate::rules::max_body::BodyLimit;
@@ -211,6 +212,7 @@ impl<'a> Upload<'a> {
                 self.timeout.begin_wait(since.elapsed(), false);
             }
             self.timeout.add_bytes(count);
+            ready!(scheduler::poll_continue(cx));
         }
         Poll::Ready(Ok(()))
     }

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
+use crate::limit::scheduler;
+
 /// Timeout between reads from a client that has not sent its whole request.
 pub(crate) const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(5);
 
@@ -29,5 +31,8 @@ pub(crate) async fn discard(read_timeout: Duration, mut poll_read: impl FnMut(&m
         && discarded < BYTES_MAX
     {
         discarded += count;
+        if scheduler::is_turn_over() {
+            tokio::task::yield_now().await;
+        }
     }
 }

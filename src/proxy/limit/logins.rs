@@ -1,11 +1,13 @@
 //! Verifies login passwords, with protection against brute-force guessing and against floods of expensive hashes.
 //!
-//! - One bcrypt hash is verified at a time, on a blocking thread. Each client has one slot in the queue for that
-//!   thread.
+//! - One bcrypt hash is verified at a time, on a blocking thread. Keys, sites and clients share that thread's time:
+//!   see `verifier`.
 //! - A correct password is cached as a keyed digest, so further requests need no bcrypt.
-//! - The requests of one client are checked one after the other, and a password counts as wrong until it is verified.
-//!   Otherwise a client could try thousands of passwords against the cache, and watch which one gets an immediate
-//!   response.
+//! - The requests of one client for one site are checked one after the other, and a password counts as wrong until it
+//!   is verified. Otherwise a client could try thousands of passwords against the cache, and watch which one gets an
+//!   immediate response.
+
+mod verifier;
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -18,12 +20,16 @@ use aws_lc_rs::hmac;
 use aws_lc_rs::rand::SystemRandom;
 use parking_lot::Mutex;
 use scrimp_model::app::{User, Users};
+use scrimp_model::name::{AppName, DomainPattern};
 use scrimp_model::pool::Scope;
+use scrimp_model::share::Owner;
 use tokio::sync::Mutex as Turns;
 use tokio::time::timeout_at;
 
 use crate::limit::allowances::{Allowance, Allowances};
+use crate::limit::fair_queue::{ClientId, Payer, Work};
 use crate::limit::hosts::network;
+use crate::limit::logins::verifier::Verifier;
 
 /// A client that has sent this many wrong passwords to an application within [`WINDOW`] must wait.
 const WRONG_MAX: usize = 10;
@@ -111,7 +117,10 @@ impl Allowance for RightPassword {
     }
 }
 
-/// The requests of one client that are in [`Logins::check`].
+/// A client of one application: the two parts of its [`Scope`], and the client's network.
+type Visitor = (AppName, Option<DomainPattern>, IpAddr);
+
+/// The requests of one [`Visitor`] that are in [`Logins::check`].
 #[derive(Debug, Default)]
 struct ClientQueue {
     requests: usize,
@@ -125,9 +134,8 @@ pub(crate) struct Logins {
     key: hmac::Key,
     right: Allowances<RightPassword>,
     wrong: Allowances<WrongPasswords>,
-    clients: Mutex<HashMap<IpAddr, ClientQueue>>,
-    /// The lock that lets only one request at a time run bcrypt.
-    verifier: Arc<Turns<()>>,
+    clients: Mutex<HashMap<Visitor, ClientQueue>>,
+    verifier: Arc<Verifier>,
 }
 
 impl Logins {
@@ -152,12 +160,14 @@ impl Logins {
     /// Why the login is rejected. A blocked client does not learn whether its password is correct.
     pub(crate) async fn check(
         self: &Arc<Self>,
+        owner: Owner,
         (app, site): Scope<'_>,
         users: &Users,
         client: IpAddr,
         credentials: Option<Credentials>,
     ) -> Result<User, LoginError> {
-        let (slot, turns) = QueueSlot::take(self, network(client));
+        let key = (app.clone(), site.cloned(), network(client));
+        let (slot, turns) = QueueSlot::take(self, key.clone());
         let deadline = tokio::time::Instant::now() + WAIT_MAX;
         let turn = timeout_at(deadline, turns.lock_owned()).await.map_err(|_| LoginError::Busy)?;
         // Give up if waiting for the client's earlier requests has used up the deadline. No time would be left for
@@ -166,7 +176,6 @@ impl Logins {
             return Err(LoginError::Busy);
         }
 
-        let key = (app.clone(), site.cloned(), slot.client);
         let now = Instant::now();
         if let Some(wait) = self.wrong.update_known(&key, now, WrongPasswords::wait)
             && !wait.is_zero()
@@ -190,7 +199,8 @@ impl Logins {
         let dummy = if is_known { None } else { users.as_slice().iter().max_by_key(|user| user.hash.cost()) };
         let candidates: Vec<User> = named().chain(dummy).cloned().collect();
 
-        let verifier = timeout_at(deadline, Arc::clone(&self.verifier).lock_owned()).await;
+        let payer = Payer { work: Work::Site(owner), client: ClientId::Network(network(client)) };
+        let verifier = timeout_at(deadline, self.verifier.acquire(payer)).await;
         let verifier = verifier.map_err(|_| LoginError::Busy)?;
 
         // Move the lock guards to the blocking thread, so that they are held until bcrypt has finished, even if the
@@ -243,14 +253,14 @@ impl Logins {
 /// A guard that counts a login request in its client's queue, in [`Logins::clients`], until it is dropped.
 struct QueueSlot {
     logins: Arc<Logins>,
-    client: IpAddr,
+    client: Visitor,
 }
 
 impl QueueSlot {
     /// Counts a request of `client`. Also returns the lock on which that client's requests take turns.
-    fn take(logins: &Arc<Logins>, client: IpAddr) -> (Self, Arc<Turns<()>>) {
+    fn take(logins: &Arc<Logins>, client: Visitor) -> (Self, Arc<Turns<()>>) {
         let mut clients = logins.clients.lock();
-        let queue = clients.entry(client).or_default();
+        let queue = clients.entry(client.clone()).or_default();
         queue.requests += 1;
         (Self { logins: Arc::clone(logins), client }, Arc::clone(&queue.turns))
     }
@@ -258,7 +268,7 @@ impl QueueSlot {
 
 impl Drop for QueueSlot {
     fn drop(&mut self) {
-        if let Entry::Occupied(mut entry) = self.logins.clients.lock().entry(self.client) {
+        if let Entry::Occupied(mut entry) = self.logins.clients.lock().entry(self.client.clone()) {
             entry.get_mut().requests -= 1;
             if entry.get().requests == 0 {
                 entry.remove();
@@ -272,14 +282,22 @@ mod tests {
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};
 
+    use scrimp_model::share::KeyOwner;
+
     use super::*;
 
     /// Logs in as `ann` with `password`. Her correct password is "right".
     async fn check(logins: &Arc<Logins>, client: u8, password: &str) -> Result<(), LoginError> {
+        check_at(logins, "web", client, password).await
+    }
+
+    /// Like [`check`], at the application `app`, whose backend has the same name.
+    async fn check_at(logins: &Arc<Logins>, app: &str, client: u8, password: &str) -> Result<(), LoginError> {
         let users = format!("ann:{}", bcrypt::hash_with_salt("right", 4, [7; 16]).unwrap()).parse().unwrap();
         let credentials = Credentials { name: "ann".to_owned(), password: password.into() };
-        let app = "web".parse().unwrap();
-        logins.check((&app, None), &users, [10, 0, 0, client].into(), Some(credentials)).await.map(drop)
+        let key = KeyOwner::named(app);
+        let app = app.parse().unwrap();
+        logins.check(key.site(&app), (&app, None), &users, [10, 0, 0, client].into(), Some(credentials)).await.map(drop)
     }
 
     #[test]
@@ -305,7 +323,7 @@ mod tests {
         let logins = Logins::new().unwrap();
         assert_eq!(check(&logins, 1, "right").await, Ok(()));
 
-        let _flood = logins.verifier.lock().await;
+        let _flood = logins.verifier.acquire(Payer::default()).await;
         let mut cx = Context::from_waker(Waker::noop());
         assert_eq!(pin!(check(&logins, 1, "right")).poll(&mut cx), Poll::Ready(Ok(())));
 
@@ -322,10 +340,28 @@ mod tests {
         assert!(logins.clients.lock().is_empty());
     }
 
+    #[tokio::test]
+    async fn guesses_at_one_site_delay_no_login_at_another() {
+        let logins = Logins::new().unwrap();
+        let mut cx = Context::from_waker(Waker::noop());
+        let evil = Work::Site(KeyOwner::named("evil").site(&"evil".parse().unwrap()));
+        let slow_check = logins.verifier.acquire(Payer { work: evil, ..Payer::default() }).await;
+
+        // The guesses are not polled again, so a guess that gets its turn keeps it. One has the visitor's address.
+        let mut guesses: Vec<_> = (1..50).map(|client| Box::pin(check_at(&logins, "evil", client, "guess"))).collect();
+        assert!(guesses.iter_mut().all(|guess| guess.as_mut().poll(&mut cx).is_pending()));
+        let mut login = pin!(check_at(&logins, "shop", 1, "right"));
+        assert!(login.as_mut().poll(&mut cx).is_pending());
+
+        tokio::time::sleep(Duration::from_millis(60)).await;
+        drop(slow_check);
+        assert_eq!(login.await, Ok(()));
+    }
+
     #[tokio::test(start_paused = true)]
     async fn wait_for_the_verifier_has_a_limit() {
         let logins = Logins::new().unwrap();
-        let _flood = logins.verifier.lock().await;
+        let _flood = logins.verifier.acquire(Payer::default()).await;
         assert_eq!(check(&logins, 1, "right").await, Err(LoginError::Busy));
     }
 }

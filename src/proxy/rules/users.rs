@@ -33,7 +33,7 @@ pub(super) async fn apply(route: &RouteContext<'_>, request: &mut Request, earli
         Some(user) => user,
         None => {
             let logins = &route.client.worker.shared.logins;
-            let check = logins.check(route.pool.scope(), users, request.client, credentials(request));
+            let check = logins.check(route.pool.owner, route.pool.scope(), users, request.client, credentials(request));
             // The future is boxed, so that paths without a password need no memory for it.
             match Box::pin(check).await {
                 Ok(user) => user,

@@ -36,6 +36,7 @@ use crate::io::discard::{UPLOAD_PAUSE_MAX, discard};
 use crate::io::stream::{ALPN_HTTP2, Stream, end_on_close, has_input, reset_on_close};
 use crate::limit::idle::IdleClient;
 use crate::limit::memory::Charge;
+use crate::limit::scheduler;
 use crate::server::http2;
 use crate::tcp::upgrade::Tunnel;
 use crate::worker::{ConnectionGuard, Worker};
@@ -78,6 +79,11 @@ pub(crate) async fn serve(
         };
         if action != ConnectionAction::Keep {
             break action;
+        }
+
+        // A client can pipeline hundreds of requests that never wait, such as hits of the cache.
+        if scheduler::is_turn_over() {
+            tokio::task::yield_now().await;
         }
     };
 

@@ -30,6 +30,7 @@ use crate::io::alarm::Alarm;
 use crate::io::notify::Notified;
 use crate::io::stream::{Stream, reset_on_close};
 use crate::limit::idle::IdleClient;
+use crate::limit::scheduler;
 use crate::server::http2::footprint::Turn;
 use crate::server::http2::send_budget::Piece;
 use crate::server::http2::session::{OpenRequest, Session, WINDOW_BYTES};
@@ -350,7 +351,7 @@ fn accept(session: &Rc<Session>, request: Request<RecvStream>, respond: SendResp
     match Exchange::new(OpenRequest::new(session, bytes), &parts, body, respond) {
         Ok((exchange, phases)) => {
             session.wire.with_meter(|meter| meter.count_accepted(bytes));
-            stream::spawn(stream::run(exchange, phases));
+            stream::spawn(stream::run(exchange, phases, scheduler::payer()));
         }
         Err(Refusal::Malformed) => session.wire.count_cancelled(),
         // Flood detection treats a request that gets the proxy's error page as completed normally, like one that a

@@ -32,6 +32,7 @@ use crate::io::buffer::BUFFER_BYTES;
 use crate::io::splice::{Bulk, Pipe};
 use crate::io::stream::{Stream, StreamRef, is_readable, is_registered, receive, reset_on_close, transmit};
 use crate::limit::memory::Account;
+use crate::limit::scheduler;
 use crate::limit::throttle::Throttle;
 use crate::shared::Shared;
 use crate::upstream::connect::{KEEPALIVE, keep_alive};
@@ -41,9 +42,6 @@ use crate::worker::Worker;
 /// How long the input of one connection is read and discarded after the other has failed. Closing with unread input
 /// would cause a reset, which destroys bytes that the peer has not received yet.
 const LINGER_MAX: Duration = Duration::from_secs(30);
-
-/// After this many bytes, a direction yields to other tasks.
-pub(crate) const TURN_BYTES: usize = 1024 * 1024;
 
 /// One side of a relay.
 pub(crate) struct Endpoint<'a> {
@@ -450,13 +448,15 @@ impl<'a> Direction<'a> {
             }
         }
 
-        let mut bytes = 0;
+        let mut has_read = false;
         while !self.is_done {
-            bytes += ready!(self.advance(cx, from, to, is_last))?;
-            if bytes >= TURN_BYTES {
-                cx.waker().wake_by_ref();
-                return Poll::Pending;
+            let count = ready!(self.advance(cx, from, to, is_last))?;
+
+            // Yield only after a write, so that the bytes which were just read need not wait for the next turn.
+            if has_read && count == 0 {
+                ready!(scheduler::poll_continue(cx));
             }
+            has_read |= count > 0;
         }
 
         Poll::Ready(Ok(()))

@@ -22,12 +22,14 @@ use tokio_rustls::server::StartHandshake;
 
 use crate::io::stream::{ALPN_HTTP2, Stream};
 use crate::io::tls_socket::TlsSocket;
+use crate::limit::fair_queue::Work;
 use crate::limit::handshakes::Handshakes;
 use crate::limit::memory::{Account, Charge};
+use crate::limit::scheduler;
 use crate::settings::Timeouts;
-use crate::shared::Shared;
 use crate::tls::table::{Acme, Files, Table, challenge_certificate, host_of};
 use crate::tls::{TlsError, refusal};
+use crate::worker::Worker;
 
 /// The ALPN protocols, the preferred one first.
 const ALPN: &[&[u8]] = &[ALPN_HTTP2, b"http/1.1", b"http/1.0"];
@@ -146,12 +148,13 @@ impl Server {
     /// error page where possible, counts the failure and returns `None`.
     pub(crate) async fn accept(
         &self,
-        shared: &Shared,
+        worker: &Worker,
         account: &Rc<Account>,
         client: TcpStream,
         port: Port,
         since: Instant,
     ) -> Option<Stream> {
+        let shared = &worker.shared;
         let counters = &shared.counters;
         let config = shared.config.load_full();
         let _state = account.charge(HANDSHAKE_BYTES);
@@ -159,7 +162,7 @@ impl Server {
         let slot = self.handshakes.begin(account.network(), shared.admission.handshake_limit());
         let result = tokio::select! {
             biased;
-            result = self.handshake(client, account.charge(0), port, since, &config.timeouts) => result,
+            result = self.handshake(worker, client, account.charge(0), port, since, &config.timeouts) => result,
             () = slot.evicted() => {
                 counters.connections_ended.inc();
                 Err(HandshakeEnd::Dropped)
@@ -215,6 +218,7 @@ impl Server {
     /// Reads the `ClientHello` and completes the handshake. `charge` accounts for the buffers of rustls.
     async fn handshake(
         &self,
+        worker: &Worker,
         client: TcpStream,
         charge: Charge,
         port: Port,
@@ -230,6 +234,13 @@ impl Server {
                 Err(HelloError::TimedOut) => return Err(HandshakeEnd::Dropped),
                 Err(HelloError::Rejected(reply)) => return Err(HandshakeEnd::Rejected(client, reply)),
             };
+
+        // The key exchange and the signature are the expensive part. Do them in the time of the site that the client
+        // asks for, so that a flood of handshakes does not delay the new connections of other sites.
+        let owner = worker.owner_of_host(port, accepted.client_hello().server_name().map_or("", host_of));
+        if scheduler::assign(Work::of(owner)) {
+            tokio::task::yield_now().await;
+        }
 
         let config = self.config_for(&accepted.client_hello(), &client);
         let hello_bytes = charge.bytes();

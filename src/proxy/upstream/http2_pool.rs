@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,7 +30,9 @@ use tokio::time::Instant;
 use crate::http2::frames::FRAME_BYTES_MAX;
 use crate::http2::receive_window::{ReceiveWindow, STREAM_BYTES_MIN};
 use crate::http2::wire::{SMALL_FRAMES_BUDGET, Wire};
+use crate::limit::fair_queue::{Payer, Work};
 use crate::limit::memory::{Account, Charge};
+use crate::limit::scheduler::{self, Turns};
 use crate::upstream::http1_pool::{IDLE_AGE_MAX_NO_RETRY, Upstream};
 
 /// Number of requests on a connection after which another one is opened. A backend may set a lower limit.
@@ -93,6 +95,8 @@ pub(crate) struct Connection {
     is_over: Rc<Cell<bool>>,
     idle_since: Cell<Instant>,
     load: Arc<Load>,
+    /// The share of CPU time in which the connection and its requests run.
+    work: Work,
     /// The connection's memory in bytes, including its TLS layers but not its streams.
     bytes: usize,
     /// The connection's memory as charged to the worker thread's account in the memory budget. It is 0 while the client
@@ -132,6 +136,7 @@ pub(crate) struct StreamPermit {
 
 impl StreamPermit {
     fn new(pool: &Rc<BackendConnections>, connection: &Rc<Connection>, opener: Option<Charge>) -> Self {
+        scheduler::assign(connection.work);
         connection.open.set(connection.open.get() + 1);
         Self { connection: Rc::clone(connection), sender: connection.sender.clone(), pool: Rc::clone(pool), opener }
     }
@@ -243,7 +248,7 @@ impl Connections {
         }
 
         let connection = match connect.await {
-            Some(upstream) => open(upstream, &backend.load, &self.account).await,
+            Some(upstream) => open(upstream, backend, &self.account).await,
             None => None,
         };
         let Some(connection) = connection.map(Rc::new) else {
@@ -274,7 +279,7 @@ impl Connections {
 }
 
 /// Does the HTTP/2 handshake on a new connection. Returns `None` if that fails.
-async fn open(upstream: Upstream, load: &Arc<Load>, account: &Rc<Account>) -> Option<Connection> {
+async fn open(upstream: Upstream, backend: &Backend, account: &Rc<Account>) -> Option<Connection> {
     // Set a TCP timeout, because a machine that has lost power does not close its connections. Ignore an error: the
     // loss is then only noticed later.
     let _ = SockRef::from(upstream.stream.tcp()).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX));
@@ -296,7 +301,8 @@ async fn open(upstream: Upstream, load: &Arc<Load>, account: &Rc<Account>) -> Op
     let is_over = Rc::new(Cell::new(false));
     let open = Rc::new(Cell::new(0));
     let window = Rc::new(ReceiveWindow::new(account, WINDOW_BYTES, LARGE_STREAMS_MAX));
-    spawn_driver(connection, wire.clone(), Rc::clone(&window), Rc::clone(&open), Rc::clone(&is_over));
+    let work = Work::Multiplexed(backend.owner);
+    spawn_driver(connection, work, wire.clone(), Rc::clone(&window), Rc::clone(&open), Rc::clone(&is_over));
 
     Some(Connection {
         sender,
@@ -305,7 +311,8 @@ async fn open(upstream: Upstream, load: &Arc<Load>, account: &Rc<Account>) -> Op
         open,
         is_over,
         idle_since: Cell::new(Instant::now()),
-        load: Arc::clone(load),
+        load: Arc::clone(&backend.load),
+        work,
         bytes,
         // The client that opens the connection pays for its memory, until that client's request has finished.
         charge: account.charge(0),
@@ -316,13 +323,14 @@ async fn open(upstream: Upstream, load: &Arc<Load>, account: &Rc<Account>) -> Op
 /// sets `is_over` when the connection closes.
 fn spawn_driver(
     mut connection: h2::client::Connection<Wire, Bytes>,
+    work: Work,
     wire: Wire,
     window: Rc<ReceiveWindow>,
     open: Rc<Cell<usize>>,
     is_over: Rc<Cell<bool>>,
 ) {
     tokio::task::spawn_local(async move {
-        poll_fn(|cx| {
+        let mut drive = |cx: &mut Context<'_>| {
             wire.begin_turn();
 
             let set_stream_window = |size| connection.set_initial_window_size(size).is_ok();
@@ -336,9 +344,10 @@ fn spawn_driver(
                 Poll::Pending if wire.violation().is_none() => Poll::Pending,
                 _ => Poll::Ready(()),
             }
-        })
-        .await;
+        };
 
+        let mut turns = Turns::new(Payer { work, ..Payer::default() });
+        poll_fn(|cx| turns.poll(cx, &mut drive)).await;
         is_over.set(true);
     });
 }

@@ -25,8 +25,8 @@ use crate::http::head::{Field, Length, ResponseHead};
 use crate::http::request::Request;
 use crate::http::request_id::REQUEST_ID;
 use crate::limit::memory::Charge;
+use crate::limit::scheduler;
 use crate::rules::{self, AppRules, ResponseContext};
-use crate::tcp::relay::TURN_BYTES;
 
 /// Minimum number of bytes that are offered to a client at once, even if it reports less room.
 const PIECE_BYTES_MIN: usize = 1024;
@@ -66,12 +66,11 @@ impl Outbox {
     /// Ready when the client has all bytes so far. Returns whether the body has ended.
     fn poll_send(&mut self, cx: &mut Context<'_>, client: &mut dyn Downstream) -> Poll<Result<bool, AttemptError>> {
         let gone = |_| AttemptError::ClientGone;
-        let turn_end = self.sent + TURN_BYTES;
+        let sent_before = self.sent;
 
         while let bytes @ [_, ..] = self.unsent() {
-            if self.sent >= turn_end {
-                cx.waker().wake_by_ref();
-                return Poll::Pending;
+            if self.sent > sent_before {
+                ready!(scheduler::poll_continue(cx));
             }
 
             let room = ready!(client.poll_room(cx)).map_err(gone)?.clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX);

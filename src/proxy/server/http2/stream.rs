@@ -29,6 +29,8 @@ use crate::http2::incoming_body::{FIELD_BYTES, IncomingBody};
 use crate::io::alarm::Alarm;
 use crate::io::buffer::consume;
 use crate::io::discard::{UPLOAD_PAUSE_MAX, discard};
+use crate::limit::fair_queue::Payer;
+use crate::limit::scheduler::Turns;
 use crate::server::http2::footprint::TASK_BYTES;
 use crate::server::http2::send_budget::{BlockedBytes, Piece};
 use crate::server::http2::session::{OpenRequest, Session};
@@ -47,8 +49,8 @@ pub(super) fn spawn(future: impl Future<Output = ()> + 'static) {
 }
 
 /// Handles a validated HTTP/2 request, and finishes its stream. `phases` does the asynchronous work, from receiving the
-/// body to logging.
-pub(crate) async fn run(mut exchange: Exchange, phases: Box<impl LaterPhases<Exchange>>) {
+/// body to logging, in the CPU time of `payer`.
+pub(crate) async fn run(mut exchange: Exchange, phases: Box<impl LaterPhases<Exchange>>, payer: Payer) {
     let session = Rc::clone(&exchange.open.session);
     // Do nothing if the client has already cancelled the request.
     if poll_fn(|cx| Poll::Ready(exchange.poll_reset(cx).is_ready())).await {
@@ -59,17 +61,19 @@ pub(crate) async fn run(mut exchange: Exchange, phases: Box<impl LaterPhases<Exc
     let body = if exchange.is_body_read { None } else { Some(Rc::clone(&exchange.body)) };
     let outcome = {
         let mut forwarding = pin!(phases(&mut exchange, others));
+        let mut turns = Turns::new(payer);
         poll_fn(|cx| {
             if session.client.account.is_evicted() {
                 return Poll::Ready(Outcome::ClientGone);
             }
             ready!(session.client.worker.poll_memory(cx, None));
 
-            // Keep receiving the body in every phase, even while connecting to a backend: see `incoming_body`.
+            // Keep receiving the body in every phase, even while connecting to a backend or waiting for a turn: see
+            // `incoming_body`.
             if let Some(body) = &body {
                 body.borrow_mut().fill(cx);
             }
-            forwarding.as_mut().poll(cx)
+            turns.poll(cx, |cx| forwarding.as_mut().poll(cx))
         })
         .await
     };

@@ -1,13 +1,14 @@
 //! The holder of one key cannot exhaust a balancer's CPU, either with its offers or with the requests for them.
 
 use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{Shutdown, TcpStream};
+use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
-use std::{fs, thread};
+use std::{fs, io, thread};
 
 use fastrand::Rng;
 use support::node::http_get;
-use support::{Origin, Site, eventually, free_port, promise, test_seed};
+use support::{Origin, Site, Wire, eventually, free_port, ok, promise, test_seed};
 
 const LENGTH: Duration = Duration::from_secs(40);
 /// Number of clients that send the worst paths.
@@ -149,4 +150,71 @@ fn worst_offers_and_paths_of_one_key_delay_no_other_site() {
     });
     promise::time("p99 of another site's requests", requests, Duration::from_millis(50));
     promise::time("p99 of another site's queries", queries, Duration::from_millis(50));
+}
+
+/// Returns 64 KiB of random words. gzip needs long for them, and shrinks them to about half.
+pub(super) fn words() -> Vec<u8> {
+    let mut rng = Rng::with_seed(test_seed());
+    std::iter::repeat_with(|| b"etaoins "[rng.usize(..8)]).take(64 << 10).collect()
+}
+
+/// Compares progress instead of measuring time: another site gets 20 responses before the worker has compressed 32 texts
+/// of 8 MiB. A worker that gives each text 1 MiB per turn finishes them all within 8 steps of the other site.
+#[test]
+fn compression_for_one_site_stalls_no_other() {
+    const BLOCKS: usize = 128;
+    let gate = Arc::new(RwLock::new(()));
+    let closed_gate = gate.write().unwrap();
+
+    // The origin holds the texts back until all clients have their heads, so that each text is compressed.
+    let text = words();
+    let origin_gate = Arc::clone(&gate);
+    let origin = Origin::start(move |stream| {
+        let mut wire = Wire::new(stream);
+        while let Some(request) = wire.head() {
+            let blocks = if request.line.contains("/large") { BLOCKS } else { 1 };
+            let length = blocks * text.len();
+            let head = format!("HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\n\r\n");
+            let _ = wire.stream.write_all(head.as_bytes());
+
+            drop(origin_gate.read());
+            let _ = (0..blocks).try_for_each(|_| wire.stream.write_all(&text));
+        }
+    });
+    let page = String::from_utf8(ok(&"shop ".repeat(400))).unwrap();
+    let page = page.replacen("\r\n", "\r\ncontent-type: text/html\r\n", 1);
+    let shop = Origin::http(move |_| Some(page.clone().into()));
+
+    let site = Site::new("workers = 1\nallow = [{ ports = [{port}] }]\nlimits.memory = '256MiB'");
+    let _backends = [("evil", &origin), ("shop", &shop)].map(|(name, origin)| {
+        let domain = format!("{name}.test");
+        let app = format!("{name}:{},listen={},domain={domain},compress=true", origin.port(), site.listen.port());
+        let backend = site.cluster.invited_backend(name, &[&domain], &[&app]);
+        site.lb.wait_ready_backends(name, 1);
+        backend
+    });
+    let ask = |host: &str, path: &str| {
+        site.send(format!("GET {path} HTTP/1.1\r\nhost: {host}\r\naccept-encoding: gzip\r\nconnection: close\r\n\r\n"))
+    };
+    let is_compressed = |wire: &mut Wire| wire.head().unwrap().field("content-encoding") == Some("gzip");
+
+    let mut attackers: Vec<Wire> = (0..32).map(|_| ask("evil.test", "/large")).collect();
+    assert!(attackers.iter_mut().all(is_compressed));
+    drop(closed_gate);
+
+    let download = |wire: &Wire| {
+        let mut stream = wire.stream.try_clone().unwrap();
+        stream.set_read_timeout(None).unwrap();
+        thread::spawn(move || io::copy(&mut stream, &mut io::sink()))
+    };
+    let downloads: Vec<_> = attackers.iter().map(download).collect();
+    for number in 0..20 {
+        assert!(is_compressed(&mut ask("shop.test", "/")), "the other site has lost its compression");
+        assert!(!downloads.iter().any(thread::JoinHandle::is_finished), "request {number} has waited for a whole text");
+    }
+
+    eventually("the busy site gets less compression", || !is_compressed(&mut ask("evil.test", "/small")));
+    for wire in attackers {
+        let _ = wire.stream.shutdown(Shutdown::Both);
+    }
 }
