@@ -330,9 +330,10 @@ pub enum Promotion {
     #[default]
     None,
     /// `scrimp undrain` is running without `--force`: this machine may take over as the database's primary only if the
-    /// current primary's node is up but no longer offers the database.
+    /// current primary has given it up, as by `scrimp drain`.
     Asked,
-    /// `scrimp undrain --force` is running: this machine may also take over from a primary that is down.
+    /// `scrimp undrain --force` is running: this machine may also take over from a primary that is down, or that
+    /// no longer offers the database.
     Forced,
 }
 
@@ -437,6 +438,7 @@ impl App {
         settings.stays_drained = true;
         settings.has_wrong_status = true;
         settings.promotion = if self.is_internal() { Promotion::Forced } else { Promotion::None };
+        settings.standby_term = self.is_database().then_some(u64::MAX);
 
         let longest_release = || "x".repeat(crate::name::RELEASE_BYTES_MAX).parse().ok();
         settings.release = if has_program { longest_release() } else { None };

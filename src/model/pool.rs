@@ -108,7 +108,7 @@ pub use offers::ProgramPair;
 pub use origin::{Origin, Validity};
 pub use pace::OfferPace;
 pub use paths::{Addresses, Path};
-pub use primary::{Database, Elections, Votes, WaitingOffer};
+pub use primary::{Database, Elections, PrimaryChoice, Votes, WaitingOffer, next_standby};
 pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
 pub use snapshot::{MissingPool, Snapshot};
 pub use verdicts::UPGRADE_HINT;
@@ -561,7 +561,7 @@ impl Pools {
         let mut offers = Offers::read(self, roster, &map, inputs, now);
 
         // 2. Elect one machine for each database.
-        let (elections, databases) = self.elections.next(&offers.candidates, roster, &inputs.votes, &inputs.removed);
+        let (elections, databases) = self.elections.next(&offers.candidates, &inputs.votes, &inputs.removed);
 
         // 3. Reserve ports.
         let mut local_ports = local_ports::find(&self.local_ports, roster, &map, now);

@@ -142,7 +142,7 @@ impl Feedback {
     }
 
     /// Returns feedback for each backend with the problems that affect it, taken from `pools` and from this balancer's
-    /// list of problems.
+    /// list of problems. It also has the choice of each database's primary.
     fn problems_by_node(&mut self, pools: &Pools) -> HashMap<NodeId, OfferFeedback> {
         let mut by_node: HashMap<NodeId, OfferFeedback> = HashMap::new();
 
@@ -152,6 +152,9 @@ impl Feedback {
             for offer in &database.waiting {
                 let problem = OfferProblem::Waits(app.clone(), offer.behind.clone());
                 by_node.entry(offer.node).or_default().problems.push(problem);
+            }
+            for (node, choice) in &database.choices {
+                by_node.entry(*node).or_default().choices.push((app.clone(), *choice));
             }
         }
 

@@ -77,9 +77,10 @@ pub struct Offering {
     /// If this node is a balancer that serves clients: its feedback on the applications that it offers itself, which
     /// drains wait for. Otherwise `None`.
     own_feedback: Option<watch::Receiver<OwnFeedback>>,
-    /// Held while this node reacts to the election of a database's primary, so that `scrimp undrain` and the
-    /// automatic drain of a standby do not interleave.
-    election_lock: Arc<Mutex<()>>,
+    /// The state file that keeps the standbys across restarts.
+    standby_file: Option<StateFile>,
+    /// Held while a `scrimp undrain` asks the balancers for a database, so that two of them do not interleave.
+    promotion_lock: Arc<Mutex<()>>,
     /// Held while the offer has the query of a deploy.
     query_lock: Arc<Mutex<()>>,
 }
@@ -154,6 +155,8 @@ struct Apps {
     deleted: Vec<AppName>,
     /// The databases for which a `scrimp undrain` in progress asks that this node becomes the primary.
     promotions: BTreeMap<AppName, Promotion>,
+    /// The databases of which this machine is a standby, each with the latest term in which another was the primary.
+    standbys: BTreeMap<AppName, u64>,
 }
 
 /// Information about one execution of a program. When scrimp upgrades itself, it passes this to its new version as
@@ -266,7 +269,8 @@ impl Offering {
             published: Published::default(),
             deploys: watch::Sender::default(),
             own_feedback,
-            election_lock: Arc::default(),
+            standby_file: None,
+            promotion_lock: Arc::default(),
             query_lock: Arc::default(),
         };
         offering.set_apps(apps);
@@ -321,10 +325,11 @@ impl Offering {
         loop {
             let backend_apps = offered_by_backends_here(&roster.get_and_update());
 
-            // Copy the persistent drains of databases from the backend on this machine. While that backend restarts,
-            // this balancer offers the databases in its place, and a drained database must not get connections in that
-            // time.
+            // Copy the persistent drains and the standbys of databases from the backend on this machine. While that
+            // backend restarts, this balancer offers the databases in its place, and they must not get connections then.
             for database in backend_apps.iter().filter(|app| app.is_database()) {
+                self.set_standby(&database.name, database.settings.standby_term);
+
                 let state = database.settings.stays_drained.then_some(AppState::Draining);
                 let names = std::slice::from_ref(&database.name);
                 if self.drains.persistent.get().of(&database.name) != state {
@@ -556,6 +561,7 @@ impl Offering {
             let release = program_release.or(file_release);
             let stays_drained = persistent.of(&app.name).is_some();
             let promotion = if app.is_internal() { apps.promotions.get(&app.name).copied() } else { None };
+            let standby_term = if database::can_be_standby(app) { apps.standbys.get(&app.name).copied() } else { None };
 
             let settings = app.settings_mut();
             settings.is_local_only = is_local_only;
@@ -563,6 +569,7 @@ impl Offering {
             settings.stays_drained = stays_drained;
             settings.has_wrong_status = *has_wrong_status;
             settings.promotion = promotion.unwrap_or_default();
+            settings.standby_term = standby_term;
         }
     }
 

@@ -124,8 +124,9 @@ impl KnownRoutes {
         let heard = self.elections.get();
         let peers: Vec<_> = roster.members.iter().filter(is_peer).map(|peer| heard.get(&peer.id).cloned()).collect();
 
-        let is_incomplete = peers.contains(&None) || !self.has_tried_stores();
-        Votes { learned: Vec::new(), peers: peers.into_iter().flatten().collect(), is_incomplete }
+        let has_unheard_peer = peers.contains(&None);
+        let is_incomplete = has_unheard_peer || !self.has_tried_stores();
+        Votes { peers: peers.into_iter().flatten().collect(), has_unheard_peer, is_incomplete, ..Votes::default() }
     }
 
     /// Whether the first attempt to read the route list from each seed store has finished, with or without an error.

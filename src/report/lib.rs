@@ -34,6 +34,7 @@ use scrimp_model::key::KeyId;
 use scrimp_model::member::NodeId;
 use scrimp_model::name::{AppName, NodeName, Port, Release};
 use scrimp_model::pass::Pass;
+use scrimp_model::pool::PrimaryChoice;
 use scrimp_model::rollout::Surroundings;
 use scrimp_model::tunnel::Location;
 use scrimp_model::wire;
@@ -485,6 +486,9 @@ pub struct OfferFeedback {
     /// The problems that the balancer has found with the offered applications.
     #[serde(serialize_with = "wire::parts::serialize", deserialize_with = "count_unknown")]
     pub problems: Vec<OfferProblem>,
+    /// For each offered database that has a primary, whether that is this machine.
+    #[serde(with = "wire::parts")]
+    pub choices: Vec<(AppName, PrimaryChoice)>,
     /// How many requests, connections and UDP flows are still open at a draining backend. `None` while the balancer may
     /// send it new requests. With a generated nginx configuration, this is the number of nginx workers that may still
     /// have some open. If the backend keeps getting requests because its route has no other backend, only the

@@ -36,7 +36,8 @@ fn problem(app: &AppName, Database { waiting, .. }: &Database) -> Option<Problem
         None => (
             format!("the balancers have not chosen {nodes} for the database {app}, so it gets no connections"),
             format!(
-                "if it has the newest data, run `scrimp undrain {app}` there. The balancers must reach each other over TCP"
+                "if it has the newest data, run `scrimp undrain {app}` there, with `--force` if the last machine is gone. \
+                 The balancers must reach each other over TCP"
             ),
         ),
     };

@@ -25,10 +25,10 @@ use crate::record::RECORD_BYTES_MAX;
 /// repeats them.
 const FORGET_AFTER: Duration = Duration::from_secs(15);
 
-/// Maximum encoded length of the fixed part of a balancer's feedback to a backend. That excludes the problems, the
-/// warnings, the traffic report and the verdict, but includes a final [`OfferProblem::More`] and
+/// Maximum encoded length of the fixed part of a balancer's feedback to a backend. That excludes the choices, the
+/// problems, the warnings, the traffic report and the verdict, but includes a final [`OfferProblem::More`] and
 /// [`OfferWarning::More`], and the encoding of absent surroundings.
-const FRAME_BYTES_MAX: usize = 44;
+const FRAME_BYTES_MAX: usize = 46;
 
 /// How many copies of its first feedback message a balancer sends to a backend, in case of packet loss. If none arrives
 /// during an upgrade, the backend's new process aborts the upgrade.
@@ -43,8 +43,10 @@ pub(super) struct Feedback {
 }
 
 /// Truncates the lists of problems and warnings so that the feedback fits into a datagram, and marks each list that was
-/// cut. The warnings get the space that the problems leave, and the surroundings get the rest.
-fn shorten(OfferFeedback { problems, warnings, traffic, floating, verdict, surroundings, .. }: &mut OfferFeedback) {
+/// cut. The choices of databases get space first, then the problems, the warnings and the surroundings.
+fn shorten(feedback: &mut OfferFeedback) {
+    let OfferFeedback { choices, problems, warnings, traffic, floating, verdict, surroundings, .. } = feedback;
+
     // A failure and a traffic report may not fit together. The failure rolls the deploy back, so it matters more.
     if *verdict > Some(Verdict::Pending) {
         *traffic = TrafficReport::None;
@@ -55,6 +57,7 @@ fn shorten(OfferFeedback { problems, warnings, traffic, floating, verdict, surro
     let used_bytes = FRAME_BYTES_MAX + wire::encode(traffic).len() + floating_bytes + verdict_bytes;
     let mut free_bytes = RECORD_BYTES_MAX.saturating_sub(used_bytes);
 
+    truncate_to_fit(choices, &mut free_bytes);
     let left_out = truncate_to_fit(problems, &mut free_bytes);
     if left_out > 0 {
         problems.push(OfferProblem::More(u32::try_from(left_out).unwrap_or(u32::MAX)));
@@ -221,6 +224,7 @@ impl Core {
             }
             if let Some(last) = received {
                 entry.floating.extend(last.offer.floating.iter().take(2));
+                entry.choices.extend(last.offer.choices.iter().cloned());
                 entry.problems.extend(last.offer.problems.iter().cloned());
             }
         }

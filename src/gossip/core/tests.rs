@@ -600,6 +600,7 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
     let traffic = TrafficReport::Counted(vec![traffic; DEPLOY_APPS_MAX]);
     let feedback = OfferFeedback {
         floating: Vec::new(),
+        choices: Vec::new(),
         problems: vec![problem; 100],
         warnings: vec![OfferWarning::UntestedPort("shop".parse().unwrap()); 1000],
         open: Some(u32::MAX),

@@ -132,6 +132,10 @@ pub struct AppSettings {
     /// sets this at runtime; it cannot be configured.
     #[serde(skip)]
     pub promotion: Promotion,
+    /// If this machine is a standby of the database: the latest term in which another machine was the primary. The
+    /// backend sets this at runtime; it cannot be configured.
+    #[serde(skip)]
+    pub standby_term: Option<u64>,
     /// Whether the application does not listen at its node's address, so that only the tunnel reaches it. The backend
     /// finds that out; it is not a key of the configuration.
     #[serde(skip)]
@@ -179,6 +183,7 @@ impl AppSettings {
             has_wrong_status,
             has_health_port,
             promotion,
+            standby_term,
             is_local_only,
             unknown: _,
             ignored: _,
@@ -222,6 +227,7 @@ impl AppSettings {
             // The nginx and HAProxy templates need no support for `cache-ignore`: it has no effect without `cache`,
             // which is already reported if a template does not apply it.
             Field::optional(44, "cache-ignore", cache_ignore, HTTP).not_for_templates(),
+            Field::optional(45, "standby", standby_term, &[Tcp]).not_for_templates(),
         ];
 
         fields.extend(root.fields().into_iter().filter(|field| !field.is_only_in_rules));
@@ -286,6 +292,7 @@ impl AppSettings {
             has_wrong_status: false,
             has_health_port: false,
             promotion: Promotion::None,
+            standby_term: None,
             is_local_only: false,
             unknown: None,
             ignored: Vec::new(),

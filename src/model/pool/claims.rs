@@ -107,9 +107,11 @@ impl Claim {
         !self.nodes.is_empty()
     }
 
-    /// Whether the user has drained every backend that claims the route for this application.
+    /// Whether the user has drained every backend that claims the route for this application. The standbys of a
+    /// database need no drain, unless there is nothing else.
     fn is_drained(&self) -> bool {
-        self.offered.iter().all(|settings| settings.stays_drained)
+        let has_drain = self.offered.iter().any(|settings| settings.stays_drained);
+        self.offered.iter().all(|settings| settings.stays_drained || (has_drain && settings.standby_term.is_some()))
     }
 }
 

@@ -240,7 +240,7 @@ mod tests {
         };
 
         let written = read(
-            "primary db 3 db-2 db-1 db-2 false db-1,db-3\n80 http shop.example /api shop unlimited 60 web-1,web-2 outage 0\n",
+            "primary db 3 db-2 db-1 checked,released,contested,shared\n80 http shop.example /api shop unlimited 60 web-1,web-2 outage 0\n",
         );
         assert_eq!(check_text("state-routes", Growth::Lines, &written, |text| Some(read(text))).lines().count(), 2);
     }

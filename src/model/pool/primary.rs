@@ -1,31 +1,37 @@
 //! Chooses the one machine of each database: its primary. This module does no I/O.
 //!
-//! Each balancer has a vote, which follows from the offers that it sees. The primary changes only if all running
-//! balancers have the same vote. Each change begins a new term, and a balancer adopts any later term that it hears of.
-//! There is no quorum: balancers that cannot reach each other can choose differently. When they meet, the later term
-//! wins. With equal terms, neither does.
+//! 1. The first primary is the only machine that offers the database. After that, only `scrimp undrain NAME` or the
+//!    health checks move it. A machine never wins just because the others are absent.
+//! 2. Each balancer has a vote, which follows from the offers that it sees. If all running balancers vote for another
+//!    machine, a new *term* begins.
+//! 3. A balancer adopts any later term that it hears of. If two balancers have different primaries in the same term,
+//!    both are dropped.
+//! 4. A balancer uses the primary only after all running balancers have adopted its term, and so left the old one.
+//! 5. It then sends its [`PrimaryChoice`] to the machines. The others become *standbys*, and save that with the term. No
+//!    balancer uses a standby, even one that has missed the move. A later term ends a standby: see [`next_standby`].
 //!
-//! The state travels with the known routes, as one line for each database: its name, and the fields of `Election`.
+//! There is no quorum, so balancers that cannot reach each other can choose differently. `primary/model_check.rs`
+//! explores these rules, and `deploy/docs/guides/database.md` lists the histories that are unsafe.
+//!
+//! The state travels with the known routes, as one line for each database: its name, term, primary, vote and flags.
 //!
 //! ```text
-//! primary db 3 db-2 db-1 db-2 false db-1,db-3
+//! primary db 3 db-2 db-2 released,shared
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
+use serde::{Deserialize, Serialize};
+
 use crate::app::{App, AppState, Promotion};
 use crate::backend::BackendHealth;
-use crate::member::{NodeId, Roster};
+use crate::member::NodeId;
 use crate::name::{AppName, NodeName};
 
 /// Maximum number of databases for which the state is remembered even while no node offers them.
 const DATABASES_MAX: usize = 1024;
-
-/// Maximum number of stale machines that are remembered for one database. If the list is full, every machine except the
-/// former primary counts as stale.
-const STALE_MAX: usize = 16;
 
 /// The offer of an internal application by one node.
 #[derive(Debug, Clone)]
@@ -49,174 +55,145 @@ impl Candidate {
         self.app.settings.stays_drained && matches!(self.state, AppState::Draining | AppState::Closing)
     }
 
+    fn is_standby(&self) -> bool {
+        self.app.settings.standby_term.is_some()
+    }
+
+    /// Whether the machine is a standby, and no `scrimp undrain` asks to change that.
+    fn stays_standby(&self) -> bool {
+        self.is_standby() && self.app.settings.promotion == Promotion::None
+    }
+
     /// Whether the offer has a health check that reports if its machine is the primary.
     fn has_check(&self) -> bool {
         self.app.settings.has_health_port
     }
 
-    /// Whether the offer competes to be the primary. A drained offer does not, nor does a standby that fails its health
-    /// check.
-    fn competes(&self) -> bool {
+    /// Whether the offer gets no connections on purpose: the user has drained it, or its health check says that its
+    /// machine is not the primary.
+    fn is_idle_on_purpose(&self) -> bool {
         let passes_check = self.state == AppState::Ready && !self.is_down();
-        !self.app.settings.stays_drained && (!self.has_check() || passes_check)
+        self.app.settings.stays_drained || (self.has_check() && !passes_check)
+    }
+
+    /// Whether the offer competes to be the primary.
+    fn competes(&self) -> bool {
+        !self.is_idle_on_purpose() && !self.stays_standby()
     }
 }
 
 /// One balancer's state in the election of one database's primary.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Election {
     /// Counts the changes of the primary. When balancers disagree, the later term wins.
     term: u64,
     primary: Option<NodeName>,
-    /// The previous primary. If it stays drained after the database has moved, that is expected, so the status does not
-    /// report it as waiting for connections.
-    former: Option<NodeName>,
     /// The machine that this balancer wants as the primary.
     vote: Option<NodeName>,
     /// Whether the primary's offer has a health check that reports if its machine is the primary.
     has_check: bool,
-    /// The machines whose copy of the database may be outdated, because another machine offered it at the same time.
-    /// Such a machine becomes the primary only through `scrimp undrain NAME`.
-    stale: BTreeSet<NodeName>,
+    /// Whether the primary has given the database up: it is drained, removed or a standby. Another machine can then
+    /// take over without `--force`.
+    is_released: bool,
+    /// Whether there is no primary, and several machines may have the newest data. Only the user knows which one.
+    is_contested: bool,
+    /// Whether the cluster has had a second balancer, which may move the database while this one is stopped.
+    is_shared: bool,
+    /// Whether this process has seen all running balancers in this term. This is neither saved nor sent.
+    is_confirmed: bool,
 }
 
 impl Election {
-    /// Starts the next term with `primary`, or with no primary. A machine that is replaced becomes stale.
-    fn begin_term(&mut self, primary: Option<NodeName>) {
-        self.term = self.term.saturating_add(1);
-        self.former = self.primary.take().or_else(|| self.former.take());
-        self.vote.clone_from(&primary);
+    /// Advances the election by one step. `peers` are the states of the other running balancers, which this one has
+    /// already learned. `removed` are the machines that the user has just removed.
+    fn advance(&mut self, offers: &[Candidate], peers: &[Self], votes: &Votes, removed: &BTreeSet<NodeName>) {
+        self.is_shared |= !peers.is_empty();
+        self.is_released |= self.primary.as_ref().is_some_and(|primary| removed.contains(primary));
+        self.observe(offers);
 
-        if let Some(primary) = &primary {
-            self.stale.remove(primary);
-            self.mark_stale(self.former.clone().filter(|former| former != primary));
+        self.vote = self.next_vote(offers, peers);
+        if self.vote != self.primary && self.is_unanimous(peers, votes) {
+            self.begin_term();
+            self.observe(offers);
         }
-        self.primary = primary;
+
+        // A balancer that has just started may have missed a move, so it waits for a second balancer if there was one.
+        // A term stays confirmed when another balancer starts, because that one does the waiting.
+        let may_meet_peer = self.is_shared && peers.is_empty() && votes.is_incomplete;
+        let has_heard_all = votes.is_upgrade || !(votes.has_unheard_peer || may_meet_peer);
+        self.is_confirmed |= has_heard_all && peers.iter().all(|peer| peer.term == self.term);
     }
 
-    fn mark_stale(&mut self, names: impl IntoIterator<Item = NodeName>) {
-        for name in names {
-            if self.stale.len() < STALE_MAX {
-                self.stale.insert(name);
-            }
-        }
+    /// Whether all running balancers have the term and the vote of this one.
+    fn is_unanimous(&self, peers: &[Self], votes: &Votes) -> bool {
+        !votes.is_incomplete && peers.iter().all(|peer| peer.term == self.term && peer.vote == self.vote)
     }
 
-    /// Records which machines may have an outdated copy of the database, and whether the primary has a health check.
-    /// Later votes need these facts, when the machines and their offers may be gone.
+    /// Starts the next term, in which the machine of this balancer's vote is the primary.
+    fn begin_term(&mut self) {
+        *self = Self {
+            term: self.term.saturating_add(1),
+            primary: self.vote.clone(),
+            vote: self.vote.clone(),
+            is_shared: self.is_shared,
+            ..Self::default()
+        };
+    }
+
+    /// Records the facts that later votes need, when the machines and their offers may be gone.
     fn observe(&mut self, offers: &[Candidate]) {
-        self.has_check = self.offers_of_primary(offers).first().map_or(self.has_check, |offer| offer.has_check());
+        let primary_offers = self.offers_of_primary(offers);
+        if let Some(first) = primary_offers.first() {
+            self.has_check = first.has_check();
 
-        let rivals: BTreeSet<NodeName> =
-            offers.iter().filter(|offer| offer.competes()).map(|offer| offer.name.clone()).collect();
-        let last = self.primary.clone().or_else(|| self.former.clone());
+            // A drain with busy connections returns to `Finishing` for a while. That does not take the release back.
+            let is_draining = |offer: &Candidate| self.is_released && offer.app.settings.stays_drained;
+            self.is_released =
+                primary_offers.iter().all(|offer| offer.is_drained() || is_draining(offer) || offer.stays_standby());
+        }
 
         if self.is_balanced(offers) {
-            self.stale.clear();
-        } else if self.primary.is_some() || rivals.len() > 1 {
-            self.mark_stale(rivals.into_iter().filter(|name| last.as_ref() != Some(name)));
+            self.is_contested = false;
+        } else if self.primary.is_none() {
+            let rivals: BTreeSet<_> = offers.iter().filter(|offer| offer.competes()).map(|offer| &offer.name).collect();
+            self.is_contested |= rivals.len() > 1;
         }
     }
 
-    /// Whether an offer may become the primary.
-    fn is_eligible(&self, offer: &Candidate, offers: &[Candidate]) -> bool {
-        let has_given_up = |name: &NodeName| offers.iter().any(|other| other.name == *name && other.is_drained());
-        let is_uncontested =
-            self.former.is_none() && self.stale.iter().all(|name| *name == offer.name || has_given_up(name));
-
-        // If the list of machines with outdated data is full, some may be missing from it. Then only the former primary
-        // is known to have current data.
-        let is_current = if self.stale.len() < STALE_MAX {
-            is_uncontested || !self.stale.contains(&offer.name)
-        } else {
-            self.former.as_ref() == Some(&offer.name)
-        };
-
-        is_current || offer.app.settings.promotion != Promotion::None || offer.has_check()
-    }
-
-    /// Adopts another balancer's election state if it has a later term. If both have the same term but different
-    /// primaries, marks both machines as possibly having outdated data, and begins a term without a primary.
+    /// Merges the state of another balancer, of a seed store, or of this balancer's previous process.
     fn learn(&mut self, other: &Self) {
+        let is_shared = self.is_shared || other.is_shared;
+
         if other.term > self.term {
-            *self = Self { vote: other.primary.clone(), ..other.clone() };
+            *self = Self { vote: other.primary.clone(), is_confirmed: false, ..other.clone() };
         } else if other.term == self.term && other.primary != self.primary {
-            let both = [self.primary.take(), other.primary.clone()];
-            self.mark_stale(both.into_iter().flatten());
-            self.former = None;
-            self.begin_term(None);
+            // Two balancers have chosen without each other, so both machines may have new data.
+            *self = Self { term: self.term, is_contested: true, ..Self::default() };
+        } else if other.term == self.term {
+            self.is_contested |= other.is_contested;
         }
+
+        self.is_shared = is_shared;
     }
 
     fn offers_of_primary<'a>(&self, offers: &'a [Candidate]) -> Vec<&'a Candidate> {
-        offers.iter().filter(|offer| self.primary.as_ref() == Some(&offer.name)).collect()
+        offers.iter().filter(|offer| self.is_primary(offer)).collect()
+    }
+
+    fn is_primary(&self, offer: &Candidate) -> bool {
+        self.primary.as_ref() == Some(&offer.name)
     }
 
     /// Whether the application is load balanced and so needs no primary: none of its offers is a database. While the
-    /// current primary has no offer, the result is `false`, because that machine has not agreed to share the
-    /// connections.
+    /// primary is just absent, the result is `false`, because that machine has not agreed to share the connections.
     fn is_balanced(&self, offers: &[Candidate]) -> bool {
-        !offers.is_empty()
-            && offers.iter().all(|offer| !offer.app.is_database())
-            && (self.primary.is_none() || !self.offers_of_primary(offers).is_empty())
+        let has_consent =
+            self.primary.is_none() || self.is_released || offers.iter().any(|offer| self.is_primary(offer));
+        !offers.is_empty() && offers.iter().all(|offer| !offer.app.is_database()) && has_consent
     }
 
-    /// Returns the machine that should be the primary, or `None` if there should be none. `is_given_up` says that the
-    /// current primary will not return.
-    fn choose(&self, offers: &[Candidate], roster: &Roster, is_given_up: bool) -> Option<NodeName> {
-        if self.is_balanced(offers) {
-            return None;
-        }
-
-        let successor = self.sole_contender(offers);
-        let Some(primary) = &self.primary else { return successor.map(|offer| offer.name.clone()) };
-
-        let primary_offers = self.offers_of_primary(offers);
-        let is_released =
-            if primary_offers.is_empty() { is_given_up } else { primary_offers.iter().all(|offer| offer.is_drained()) };
-        if is_released {
-            return None;
-        }
-
-        let Some(successor) = successor else { return Some(primary.clone()) };
-        let primary_is_up =
-            roster.members.iter().any(|member| member.state.is_active() && member.name.as_ref() == Some(primary));
-        let has_failed = |offer: &&Candidate| offer.is_down() || offer.state == AppState::Starting;
-        let checks_show_failover = self.has_check && successor.has_check() && primary_offers.iter().all(has_failed);
-        let is_promoted = match successor.app.settings.promotion {
-            Promotion::None => false,
-            Promotion::Asked => primary_offers.is_empty() && primary_is_up,
-            Promotion::Forced => primary_offers.iter().all(|offer| offer.is_down()),
-        };
-
-        let chosen = if checks_show_failover || is_promoted { &successor.name } else { primary };
-        Some(chosen.clone())
-    }
-
-    /// Returns the offer of the only eligible machine that competes to be the primary. Returns `None` if there are
-    /// several, or if none is up. A machine that is down still counts as a rival, unless the user forces a promotion.
-    fn sole_contender<'a>(&self, offers: &'a [Candidate]) -> Option<&'a Candidate> {
-        let is_forced =
-            offers.iter().any(|offer| offer.competes() && offer.app.settings.promotion == Promotion::Forced);
-        let contenders: Vec<&Candidate> = offers
-            .iter()
-            .filter(|offer| offer.competes() && !(is_forced && offer.is_down()))
-            .filter(|offer| self.is_eligible(offer, offers))
-            .collect();
-
-        let first = *contenders.iter().find(|offer| !offer.is_down())?;
-        contenders.iter().all(|other| other.name == first.name).then_some(first)
-    }
-
-    /// Returns this balancer's vote for the primary. `peers` are the states of the other running balancers, and
-    /// `removed` the machines that the user has just removed.
-    fn next_vote(
-        &self,
-        offers: &[Candidate],
-        roster: &Roster,
-        peers: &[Self],
-        removed: &BTreeSet<NodeName>,
-    ) -> Option<NodeName> {
+    /// Returns this balancer's vote for the primary. `peers` are the states of the other running balancers.
+    fn next_vote(&self, offers: &[Candidate], peers: &[Self]) -> Option<NodeName> {
         // Changing the primary needs a unanimous vote. So a balancer that reaches none of the database's machines
         // copies a peer's vote for a change instead of blocking it.
         let proposal = peers.iter().find(|peer| peer.term == self.term && peer.vote != peer.primary);
@@ -226,17 +203,79 @@ impl Election {
             return peer.vote.clone();
         }
 
-        // Give up the current primary if it was removed, or if any balancer has voted for having no primary in this
-        // term. That vote is trusted because its reason may no longer be visible: a removal is reported only once, and
-        // a drained machine may leave before all balancers have voted.
-        let is_removed = self.primary.as_ref().is_some_and(|primary| removed.contains(primary));
-        let has_empty_vote = peers.iter().chain([self]).any(|state| state.term == self.term && state.vote.is_none());
-        self.choose(offers, roster, is_removed || has_empty_vote)
+        if self.is_balanced(offers) {
+            return None;
+        }
+
+        let successors: BTreeSet<&NodeName> =
+            offers.iter().filter(|offer| self.may_take_over(offer, offers)).map(|offer| &offer.name).collect();
+        if successors.len() == 1 { successors.into_iter().next().cloned() } else { self.primary.clone() }
+    }
+
+    /// Whether the machine of `offer` may become the primary.
+    fn may_take_over(&self, offer: &Candidate, offers: &[Candidate]) -> bool {
+        if offer.is_down() || !offer.competes() || self.is_primary(offer) {
+            return false;
+        }
+
+        let promotion = offer.app.settings.promotion;
+        if self.primary.is_none() {
+            return !self.is_contested || promotion != Promotion::None || offer.has_check();
+        }
+
+        let primary_offers = self.offers_of_primary(offers);
+        let is_down = primary_offers.iter().all(|offer| offer.is_down());
+        let is_promoted = match promotion {
+            Promotion::None => false,
+            Promotion::Asked => self.is_released,
+            Promotion::Forced => self.is_released || is_down,
+        };
+
+        let has_failed = primary_offers.iter().all(|offer| offer.is_down() || offer.state == AppState::Starting);
+        let checks_show_failover = self.has_check && offer.has_check() && (self.is_released || has_failed);
+        is_promoted || checks_show_failover
+    }
+
+    /// Whether the state has anything that the offers cannot tell again.
+    fn is_worth_keeping(&self) -> bool {
+        self.term > 0 || self.vote.is_some() || self.is_contested
     }
 }
 
+/// A balancer's choice of a database's primary, as it tells one of the machines that offer the database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct PrimaryChoice {
+    /// The number of the choice. A later one has a higher number.
+    pub term: u64,
+    /// Whether the balancer has chosen this machine.
+    pub is_primary: bool,
+}
+
+/// Decides on a machine whether its database is a standby. Returns the latest term in which another machine was the
+/// primary, or `None` if it is not a standby.
+///
+/// `standby_term` is the previous result, and `choices` are those of the balancers that the machine reaches.
+/// `is_promoting` says that `scrimp undrain NAME` runs.
+#[must_use]
+pub fn next_standby(standby_term: Option<u64>, choices: &[PrimaryChoice], is_promoting: bool) -> Option<u64> {
+    // If two balancers disagree within one term, believe the one that has chosen another machine.
+    let Some(latest) = choices.iter().max_by_key(|choice| (choice.term, !choice.is_primary)) else {
+        return standby_term;
+    };
+    if !latest.is_primary {
+        return standby_term.max(Some(latest.term));
+    }
+
+    // A choice from before the standby began comes from a balancer that has missed a move. The user can overrule that,
+    // because the terms start again at 1 when all balancers lose their state.
+    if is_promoting {
+        return None;
+    }
+    standby_term.filter(|term| *term >= latest.term)
+}
+
 /// One balancer's election state for all databases. `Display` writes the lines that [`Elections::read`] parses.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Elections(BTreeMap<AppName, Election>);
 
 /// What this balancer has heard about the elections of database primaries, from other balancers and from the seed
@@ -248,20 +287,27 @@ pub struct Votes {
     pub learned: Vec<Elections>,
     /// The latest election state of each other running balancer.
     pub peers: Vec<Elections>,
-    /// Whether a running balancer or a seed store has not been heard from yet. It may know a later term, so no primary
-    /// may change.
+    /// Whether a running balancer is missing from `peers`, because its state has not arrived yet.
+    pub has_unheard_peer: bool,
+    /// Whether a balancer or a seed store may not have been heard from yet. It may know a later term, so no primary may
+    /// change.
     pub is_incomplete: bool,
+    /// Whether this process is taking over from a running one, which cannot have missed a move.
+    pub is_upgrade: bool,
 }
 
 /// Which of the machines that offer a database gets its connections, and which ones wait.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Database {
-    /// The machine that the balancers have chosen. The connections to all other machines are closed.
+    /// The machine that the balancers have chosen, unless it has given the database up. The connections to all other
+    /// machines are closed.
     pub primary: Option<NodeName>,
     /// Whether the primary gets new connections.
     pub is_open: bool,
     /// The offers of this database that get no connections, except for those that are down or idle on purpose.
     pub waiting: Vec<WaitingOffer>,
+    /// The message for each node that offers the database. Empty until all running balancers have adopted the choice.
+    pub choices: BTreeMap<NodeId, PrimaryChoice>,
 }
 
 /// A machine that offers a database, but to which the balancer sends no connections.
@@ -282,13 +328,20 @@ impl Elections {
     pub fn read(text: &str) -> Self {
         let read_line = |line: &str| {
             let words: Vec<&str> = line.strip_suffix('\n')?.split(' ').collect();
-            let ["primary", app, term, primary, former, vote, has_check, stale, ..] = words[..] else { return None };
+            let ["primary", app, term, primary, vote, flags, ..] = words[..] else { return None };
+            let has_flag = |name| flags.split(',').any(|flag| flag == name);
 
-            let [primary, former, vote] = [primary, former, vote].map(|name| name.parse().ok());
-            let stale = stale.split(',').filter_map(|name| name.parse().ok()).take(STALE_MAX).collect();
-            let term = term.parse().ok()?;
-            let has_check = has_check.parse().ok()?;
-            Some((app.parse().ok()?, Election { term, primary, former, vote, has_check, stale }))
+            let election = Election {
+                term: term.parse().ok()?,
+                primary: primary.parse().ok(),
+                vote: vote.parse().ok(),
+                has_check: has_flag("checked"),
+                is_released: has_flag("released"),
+                is_contested: has_flag("contested"),
+                is_shared: has_flag("shared"),
+                is_confirmed: false,
+            };
+            Some((app.parse().ok()?, election))
         };
 
         Self(text.split_inclusive('\n').filter_map(read_line).collect())
@@ -299,7 +352,6 @@ impl Elections {
     pub(super) fn next(
         &self,
         offers: &BTreeMap<AppName, Vec<Candidate>>,
-        roster: &Roster,
         votes: &Votes,
         removed: &BTreeSet<NodeName>,
     ) -> (Self, BTreeMap<AppName, Database>) {
@@ -316,28 +368,16 @@ impl Elections {
             let offers = offers.get(app).map(Vec::as_slice).unwrap_or_default();
             let peers: Vec<Election> =
                 votes.peers.iter().map(|peer| peer.0.get(app).cloned().unwrap_or_default()).collect();
-            let agree = |own: &Election| {
-                !votes.is_incomplete && peers.iter().all(|peer| (peer.term, &peer.vote) == (own.term, &own.vote))
-            };
+            election.advance(offers, &peers, votes, removed);
 
-            // Vote twice, so that a balancer without peers can give up the old primary and elect the new one in a
-            // single call.
-            for _ in 0..2 {
-                election.vote = election.next_vote(offers, roster, &peers, removed);
-                if election.vote != election.primary && agree(election) {
-                    election.begin_term(election.vote.clone());
-                }
-            }
-
-            election.observe(offers);
             if !offers.is_empty() && !election.is_balanced(offers) {
-                let is_settled = election.vote == election.primary && agree(election);
+                let is_settled = election.vote == election.primary && election.is_unanimous(&peers, votes);
                 databases.insert(app.clone(), Database::new(election, offers, is_settled));
             }
         }
 
         let has_room = elections.len() <= DATABASES_MAX;
-        elections.retain(|app, election| *election != Election::default() && (has_room || offers.contains_key(app)));
+        elections.retain(|app, election| election.is_worth_keeping() && (has_room || offers.contains_key(app)));
         (Self(elections), databases)
     }
 }
@@ -353,28 +393,27 @@ impl Database {
             primary_offers.iter().filter(|offer| offer.health == BackendHealth::Healthy && !offer.is_drained());
         let is_cloned = healthy.map(|offer| offer.ip).collect::<BTreeSet<_>>().len() > 1;
 
-        let is_other = |offer: &Candidate| election.primary.as_ref() != Some(&offer.name);
-        let has_rival = offers.iter().any(|offer| is_other(offer) && offer.competes() && !offer.is_down());
-        let is_open = !is_cloned && (is_settled || !has_rival);
+        // A standby gets no connections until it has saved that it is the primary. Otherwise a crash could leave the
+        // newest data on a machine that refuses to serve.
+        let is_standby = primary_offers.iter().any(|offer| offer.is_standby());
+        let is_open = election.is_confirmed && !is_cloned && !is_standby;
+        let primary = if election.is_released { None } else { election.primary.clone() };
 
-        let behind = if is_settled && is_open { election.primary.clone() } else { None };
-        let waits = |offer: &&Candidate| {
-            if offer.competes() {
-                return is_other(offer) || !is_open;
-            }
+        let behind = if is_settled && is_open { primary.clone() } else { None };
+        let is_used = |offer: &Candidate| is_open && primary.as_ref() == Some(&offer.name);
+        let waiting = offers
+            .iter()
+            .filter(|offer| !offer.is_down() && !offer.is_idle_on_purpose() && !is_used(offer))
+            .map(|offer| WaitingOffer { node: offer.node, name: offer.name.clone(), behind: behind.clone() })
+            .collect();
 
-            // Do not report a machine as waiting for connections if it is idle on purpose: a standby with a health
-            // check, or a drained former primary.
-            let is_idle_on_purpose = offer.has_check() || election.former.as_ref() == Some(&offer.name);
-            is_other(offer) && behind.is_some() && !is_idle_on_purpose
-        };
+        let mut choices = BTreeMap::new();
+        if election.is_confirmed && election.primary.is_some() {
+            let choice_for = |offer| PrimaryChoice { term: election.term, is_primary: election.is_primary(offer) };
+            choices.extend(offers.iter().map(|offer| (offer.node, choice_for(offer))));
+        }
 
-        let waiting = offers.iter().filter(|offer| !offer.is_down()).filter(waits).map(|offer| WaitingOffer {
-            node: offer.node,
-            name: offer.name.clone(),
-            behind: behind.clone(),
-        });
-        Self { primary: election.primary.clone(), is_open, waiting: waiting.collect() }
+        Self { primary, is_open, waiting, choices }
     }
 
     /// Whether the machine `node` gets new connections.
@@ -385,11 +424,18 @@ impl Database {
 
 impl fmt::Display for Elections {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (app, Election { term, primary, former, vote, has_check, stale }) in &self.0 {
-            let stale = stale.iter().map(NodeName::as_str).collect::<Vec<_>>().join(",");
-            let [primary, former, vote] =
-                [primary, former, vote].map(|name| name.as_ref().map_or("-", NodeName::as_str));
-            writeln!(f, "primary {app} {term} {primary} {former} {vote} {has_check} {stale}")?;
+        for (app, election) in &self.0 {
+            let flags = [
+                ("checked", election.has_check),
+                ("released", election.is_released),
+                ("contested", election.is_contested),
+                ("shared", election.is_shared),
+            ];
+            let set_flags: Vec<&str> = flags.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name).collect();
+
+            let [primary, vote] =
+                [&election.primary, &election.vote].map(|name| name.as_ref().map_or("-", NodeName::as_str));
+            writeln!(f, "primary {app} {} {primary} {vote} {}", election.term, set_flags.join(","))?;
         }
         Ok(())
     }
@@ -397,77 +443,59 @@ impl fmt::Display for Elections {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
     use crate::app::Protocol;
     use crate::tunnel::INTERNAL_LISTEN;
 
-    /// Runs one election step for a balancer that sees `machines` offer a database. Returns the machine to which it
-    /// would send the database's connections.
-    fn step(own: &mut Elections, peer: &Elections, machines: &[u8]) -> Option<NodeName> {
-        let app = App::new("db".parse().unwrap(), Protocol::Tcp, "5432".parse().unwrap(), INTERNAL_LISTEN);
-        let offer = |number: &u8| Candidate {
-            node: NodeId((*number).into()),
+    /// Returns the offer of the database `db` by the healthy machine `db-NUMBER`.
+    pub(super) fn offer(number: u8) -> Candidate {
+        Candidate {
+            node: NodeId(number.into()),
             name: format!("db-{number}").parse().unwrap(),
-            ip: [10, 0, 0, *number].into(),
-            app: app.clone(),
+            ip: [10, 0, 0, number].into(),
+            app: App::new("db".parse().unwrap(), Protocol::Tcp, "5432".parse().unwrap(), INTERNAL_LISTEN),
             state: AppState::Ready,
             health: BackendHealth::Healthy,
-        };
-        let offers = BTreeMap::from([(app.name.clone(), machines.iter().map(offer).collect())]);
-        let votes = Votes { peers: vec![Elections::read(&peer.to_string())], ..Votes::default() };
-        let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members: Vec::new() };
+        }
+    }
 
-        let (next, databases) = own.next(&offers, &roster, &votes, &BTreeSet::new());
+    /// Runs one election step for a balancer that sees `machines` offer a database. Returns the machine to which it
+    /// would send the database's connections.
+    fn step(own: &mut Elections, votes: &Votes, machines: &[u8]) -> Option<NodeName> {
+        let offers = BTreeMap::from([("db".parse().unwrap(), machines.iter().copied().map(offer).collect())]);
+        let (next, databases) = own.next(&offers, votes, &BTreeSet::new());
+
         *own = next;
         databases.into_values().next().filter(|database| database.is_open)?.primary
     }
 
     #[test]
     fn choices_of_a_partition_are_both_unused() {
-        let [mut own, peer] =
-            ["primary db 1 db-1 - db-1 false \n", "primary db 1 db-2 - db-2 false \n"].map(Elections::read);
+        let mut own = Elections::read("primary db 1 db-1 db-1 \n");
+        assert_eq!(step(&mut own, &Votes::default(), &[1, 2]), "db-1".parse().ok());
 
-        assert_eq!(step(&mut own.clone(), &own, &[1, 2]), "db-1".parse().ok());
-        assert_eq!(step(&mut own, &peer, &[1, 2]), None);
+        let votes = Votes { peers: vec![Elections::read("primary db 1 db-2 db-2 \n")], ..Votes::default() };
+        assert_eq!(step(&mut own, &votes, &[1, 2]), None);
     }
 
     #[test]
     fn machine_that_had_a_rival_does_not_win_by_its_absence() {
-        let alone = |own: &mut Elections, machines: &[u8]| (0..3).find_map(|_| step(own, &own.clone(), machines));
+        let alone = Votes::default();
+        assert_eq!(step(&mut Elections::default(), &alone, &[2]), "db-2".parse().ok());
 
         let mut own = Elections::default();
-        assert_eq!(alone(&mut own.clone(), &[2]), "db-2".parse().ok());
-        assert_eq!([alone(&mut own, &[1, 2]), alone(&mut own, &[2])], [None, None]);
-        assert_eq!([alone(&mut own, &Vec::from_iter(10..40)), alone(&mut own, &[39])], [None, None]);
-
-        // The state after db-2 has replaced db-1 as the primary and was then drained. db-1 has outdated data, so only
-        // db-2 may become the primary again.
-        let mut own = Elections::read("primary db 3 - db-2 - false db-1\n");
-        assert_eq!([alone(&mut own, &[1]), alone(&mut own, &[1, 2])], [None, "db-2".parse().ok()]);
+        assert_eq!(step(&mut own, &alone, &[1, 2]), None);
+        assert_eq!(step(&mut own, &alone, &[2]), None);
     }
 
-    proptest! {
-        /// Two balancers never send a database's connections to different machines, however late they get information.
-        /// In each step, one of them may learn of a new offer, and of the other balancer's state.
-        #[test]
-        fn late_news_never_split_a_database(steps in prop::collection::vec((0..2_usize, 0..8_u8, any::<bool>()), 0..40)) {
-            let mut states: [Elections; 2] = Default::default();
-            let mut heard: [Elections; 2] = Default::default();
-            let mut seen = [Vec::new(), Vec::new()];
-            let mut used = BTreeSet::new();
+    #[test]
+    fn only_a_restart_with_a_second_balancer_delays_connections() {
+        let starting = Votes { is_incomplete: true, ..Votes::default() };
+        let upgrading = Votes { is_upgrade: true, has_unheard_peer: true, ..starting.clone() };
+        let is_served = |line, votes| step(&mut Elections::read(line), votes, &[1]).is_some();
 
-            for (at, machine, has_news) in steps {
-                if machine < 2 {
-                    seen[at].push(machine);
-                }
-                if has_news {
-                    heard[at] = states[1 - at].clone();
-                }
-                used.extend(step(&mut states[at], &heard[at], &seen[at]));
-                prop_assert!(used.len() <= 1, "{used:?}");
-            }
-        }
+        assert!(is_served("primary db 1 db-1 db-1 \n", &starting));
+        assert!(!is_served("primary db 1 db-1 db-1 shared\n", &starting));
+        assert!(is_served("primary db 1 db-1 db-1 shared\n", &upgrading));
     }
 }

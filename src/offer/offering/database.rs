@@ -1,15 +1,19 @@
-//! Keeps a database drained on this machine while another machine is its primary, so that a standby never takes over by
-//! itself. The balancers elect the primary.
+//! This machine's part in the election of a database's primary, which the balancers decide.
+//!
+//! While another machine is the primary, this one is a *standby*. It saves that, and says it in its offer. So it gets no
+//! connections even from a balancer that has missed the move or lost its state. [`next_standby`] has the rule.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use scrimp_model::app::{AppState, Promotion};
+use scrimp_model::app::{App, AppState, Promotion};
 use scrimp_model::name::{AppName, NodeName};
+use scrimp_model::pool::{PrimaryChoice, next_standby};
 use scrimp_report::OfferProblem;
-use scrimp_sys::watch::Watched as _;
+use scrimp_sys::state_file::{StateFile, Stored};
+use scrimp_sys::watch::Watched;
 use tokio::time::{Instant, sleep};
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::Offering;
 use super::drain::{CONFIRM_TIMEOUT, POLL_INTERVAL};
@@ -24,6 +28,12 @@ struct WaitingDatabase {
     name: AppName,
     /// The machine that gets the connections. `None` while the balancers have not elected one.
     primary: Option<NodeName>,
+}
+
+/// Whether `app` is a database that becomes a standby while another machine is the primary. One with a health port does
+/// not, because its health check decides which machine is the primary.
+pub(super) fn can_be_standby(app: &App) -> bool {
+    app.is_database() && !app.settings.has_health_port
 }
 
 impl Offering {
@@ -53,21 +63,78 @@ impl Offering {
         Some(self.waiting_databases())
     }
 
-    /// Returns whether the database `name` has a separate health port. Its health check then decides which machine is
-    /// the primary, so a standby needs no drain.
-    fn has_health_port(&self, name: &AppName) -> bool {
-        self.apps.get().all().any(|app| app.app.name == *name && app.app.settings.has_health_port)
+    /// Restores the standbys from `file`, and saves later changes there. Call it before the first offer.
+    #[must_use]
+    pub fn with_saved_standbys(mut self, file: StateFile) -> Self {
+        let saved = match file.load(from_text) {
+            Stored::Missing => BTreeMap::new(),
+            Stored::Read(saved) => saved,
+            // Any database may be a standby. The term 0 ends as soon as a balancer says that this is its primary.
+            Stored::Unreadable(_) => {
+                let databases = self.apps().into_iter().filter(|config| can_be_standby(&config.app));
+                let assumed = databases.map(|config| (config.app.name, 0)).collect();
+                file.write(&to_text(&assumed));
+                assumed
+            }
+        };
+
+        self.apps.send_modify(|own| own.standbys = saved);
+        self.standby_file = Some(file);
+        self
     }
 
-    /// Drains the database `name` until `scrimp undrain`, because the machine `primary` serves it.
-    async fn drain_standby(&self, name: &AppName, primary: &NodeName) {
-        let names = std::slice::from_ref(name);
-        warn!("{primary} has the database {name}, so it is drained here until `scrimp undrain {name}`");
-
-        if let Err(error) = self.set_persistent_drain(names, Some(AppState::Draining)) {
-            warn!("the drain of {name} will not survive a restart: {error}");
+    /// Makes this machine a standby of the database `name` since `term`, or ends that with `None`. Saves the change so
+    /// that it survives a power failure. Returns whether anything has changed.
+    pub(super) fn set_standby(&self, name: &AppName, term: Option<u64>) -> bool {
+        let mut standbys = self.apps.get().standbys;
+        let previous = match term {
+            Some(term) => standbys.insert(name.clone(), term),
+            None => standbys.remove(name),
+        };
+        if previous == term {
+            return false;
         }
-        self.override_state(names, Some(AppState::Draining)).await;
+
+        if previous.is_none() {
+            warn!("another machine has the database {name}, so this one is a standby and gets no connections");
+        } else if term.is_none() {
+            info!("this machine is no longer a standby of the database {name}");
+        }
+
+        if let Some(file) = &self.standby_file
+            && let Err(error) = file.write_durably(&to_text(&standbys))
+        {
+            warn!("this change of {name} will not survive a restart: cannot write {}: {error}", file.path().display());
+        }
+        self.apps.send_modify(|own| own.standbys = standbys);
+        true
+    }
+
+    /// Applies the balancers' latest choices to the standbys, and publishes the offer if that changes it.
+    async fn apply_choices(&self) {
+        let report = self.gossip.join.get();
+        let own = self.own_feedback.as_ref().and_then(Watched::get).map(|(_, feedback)| feedback);
+
+        let mut choices: BTreeMap<&AppName, Vec<PrimaryChoice>> = BTreeMap::new();
+        for (name, choice) in report.feedback.values().chain(&own).flat_map(|feedback| &feedback.choices) {
+            choices.entry(name).or_default().push(*choice);
+        }
+        if choices.is_empty() {
+            return;
+        }
+
+        let apps = self.apps.get();
+        let mut has_changed = false;
+        for (name, choices) in choices {
+            if apps.all().any(|config| config.app.name == *name && can_be_standby(&config.app)) {
+                let term = next_standby(apps.standbys.get(name).copied(), &choices, apps.promotions.contains_key(name));
+                has_changed |= self.set_standby(name, term);
+            }
+        }
+
+        if has_changed {
+            self.publish().await;
+        }
     }
 
     /// Makes the next drain of the databases in `names` last until `scrimp undrain`, so that the balancers can elect
@@ -90,30 +157,20 @@ impl Offering {
         move || set(None)
     }
 
-    /// Drains each database for which the balancers have elected another machine as the primary. Never returns.
+    /// Begins and ends the standbys as the balancers choose. Never returns.
     pub async fn follow_elections(self) {
         let mut join = self.gossip.join.clone();
         let mut own = self.own_feedback.clone();
-        let needs_drain =
-            |database: &WaitingDatabase| database.primary.is_some() && !self.has_health_port(&database.name);
+        // `scrimp undrain` can end a standby without any new feedback.
+        let mut apps = self.apps.subscribe();
 
         loop {
-            while self.waiting_databases().iter().any(needs_drain) {
-                // The election result that the balancers have reported may be based on an older offer of this node, so
-                // have them confirm it before draining the database.
-                let guard = self.election_lock.lock().await;
-                let waiting = self.confirmed_waiting_databases().await.unwrap_or_default();
-                if let Some(WaitingDatabase { name, primary: Some(primary) }) = waiting.into_iter().find(needs_drain) {
-                    self.drain_standby(&name, &primary).await;
-                }
-                drop(guard);
-
-                sleep(POLL_INTERVAL).await;
-            }
+            self.apply_choices().await;
 
             tokio::select! {
                 Ok(()) = join.changed() => {}
                 Some(()) = async { own.as_mut()?.changed().await.ok() } => {}
+                Ok(()) = apps.changed() => {}
                 else => std::future::pending().await,
             }
         }
@@ -134,7 +191,8 @@ impl Offering {
             return undrain.await;
         }
 
-        let _guard = self.election_lock.lock().await;
+        let _guard = self.promotion_lock.lock().await;
+        let drains_before = self.drains.persistent.get();
         self.apps.send_modify(|own| own.promotions = names.iter().map(|name| (name.clone(), promotion)).collect());
         let mut outcome = undrain.await;
 
@@ -150,12 +208,14 @@ impl Offering {
             sleep(POLL_INTERVAL).await;
         }
 
-        // Drain again each database for which the balancers have elected another machine as the primary.
+        // Refuse each database for which the balancers have elected another machine, and restore its drain.
         let waiting = self.waiting_databases().into_iter().filter(|database| is_named(&database.name));
         let lost: BTreeMap<_, _> = waiting.filter_map(|database| Some((database.name, database.primary?))).collect();
         for (name, primary) in lost {
-            if !self.has_health_port(&name) {
-                self.drain_standby(&name, &primary).await;
+            let has_standby =
+                self.apps.get().all().any(|config| config.app.name == name && can_be_standby(&config.app));
+            if has_standby && drains_before.of(&name).is_some() {
+                self.restore_drain(&name).await;
             }
 
             let refusal = format!(
@@ -168,5 +228,48 @@ impl Offering {
         self.apps.send_modify(|own| own.promotions.clear());
         self.publish().await;
         outcome
+    }
+
+    /// Drains the database `name` until `scrimp undrain`, without waiting: it has no connections.
+    async fn restore_drain(&self, name: &AppName) {
+        let names = std::slice::from_ref(name);
+        if let Err(error) = self.set_persistent_drain(names, Some(AppState::Draining)) {
+            warn!("the drain of {name} will not survive a restart: {error}");
+        }
+        self.override_state(names, Some(AppState::Draining)).await;
+    }
+}
+
+/// Formats the state file, with lines like `standby db 3`. A later version may append words and add lines.
+fn to_text(standbys: &BTreeMap<AppName, u64>) -> String {
+    let lines = standbys.iter().map(|(name, term)| format!("standby {name} {term}\n"));
+    lines.chain(["end\n".to_owned()]).collect()
+}
+
+/// Parses the result of [`to_text`]. Fails if the line `end` is missing, which means that the file is truncated.
+fn from_text(text: &str) -> Result<BTreeMap<AppName, u64>, String> {
+    let is_complete = text.lines().any(|line| line.split(' ').next() == Some("end"));
+    if !is_complete {
+        return Err(scrimp_model::wire::DAMAGED.into());
+    }
+
+    let parse_line = |line: &str| {
+        let ["standby", name, term, ..] = Vec::from_iter(line.split(' '))[..] else { return None };
+        Some((name.parse().ok()?, term.parse().ok()?))
+    };
+    Ok(text.lines().filter_map(parse_line).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use scrimp_model::testing::{Growth, check_text};
+
+    use super::*;
+
+    #[test]
+    fn format_of_the_standbys() {
+        let standbys = BTreeMap::from([("db".parse().unwrap(), 3)]);
+        let read = check_text("state-databases", Growth::Lines, &to_text(&standbys), |text| from_text(text).ok());
+        assert_eq!(read, standbys);
     }
 }

@@ -12,6 +12,7 @@ use scrimp_model::deploy::{
 use scrimp_model::document::{Topic, digest_of};
 use scrimp_model::member::{NodeId, Role};
 use scrimp_model::pass::Pass;
+use scrimp_model::pool::PrimaryChoice;
 use scrimp_model::rollout::{Query, Question, RemoteRoute, Surroundings, WorkingPage};
 use scrimp_model::shared_settings::{SharedSetting, SharedValue};
 use scrimp_model::testing::{Growth, backend, check_format, check_text, vector, vector_bytes, with_unknown_variants};
@@ -100,6 +101,7 @@ fn feedback() -> OfferFeedback {
             OfferProblem::Waits(parse("db"), Some(parse("db-1"))),
             OfferProblem::NoLoginServer(parse("d"), parse("login.example.com")),
         ],
+        choices: vec![(parse("db"), PrimaryChoice { term: 3, is_primary: true })],
         open: Some(4),
         idle: IdleApps::all_but([&parse("shop")]),
         traffic: TrafficReport::Counted(vec![traffic]),

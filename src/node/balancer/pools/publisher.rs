@@ -36,6 +36,8 @@ pub(crate) struct Publisher {
     routes_file: StateFile,
     /// The routes as they were last saved, in the text format of the routes file.
     saved_routes: String,
+    /// Whether the first routes came from the running process that this one replaces.
+    has_inherited_routes: bool,
     /// Exchanges the known routes with the other balancers and the seed stores.
     pub(super) known_routes: KnownRoutes,
     /// Whether this balancer assumes that it knows all routes of the cluster: it has received them from its previous
@@ -97,6 +99,7 @@ impl Publisher {
             pools,
             aliases_file,
             routes_file,
+            has_inherited_routes: inherited_routes.is_some(),
             saved_routes: inherited_routes.unwrap_or(routes_in_file),
             known_routes,
             has_routes,
@@ -152,6 +155,7 @@ impl Publisher {
         inputs.votes.learned = route_texts.iter().map(|text| Elections::read(text)).collect();
         inputs.votes.is_incomplete |=
             may_lack_routes || self.known_routes.has_unread() || Instant::now() < self.elects_at();
+        inputs.votes.is_upgrade = self.has_inherited_routes && last.is_provisional;
 
         self.track_removed(&roster, &inputs);
         let removed = self.removed.clone();

@@ -21,8 +21,17 @@ impl Rivals {
     }
 
     fn balancers(&self, count: u8) -> Vec<Node> {
+        (1..=count).map(|number| self.balancer(number)).collect()
+    }
+
+    fn balancer(&self, number: u8) -> Node {
         let alerts = format!("[lb.alerts]\nwebhook = 'http://{}/'\nafter = '1s'", self.hook.address);
-        (1..=count).map(|at| self.cluster.balancer(&format!("lb-{at}"), &alerts)).collect()
+        self.cluster.balancer(&format!("lb-{number}"), &alerts)
+    }
+
+    /// Deletes the choices in the seed store, so that a balancer has only its own state, as in a cluster without one.
+    fn delete_stored_routes(&self) {
+        std::fs::remove_dir_all(self.cluster.path("seeds/clusters/default/routes")).unwrap();
     }
 
     fn database(&self, name: &str) -> Node {
@@ -105,14 +114,73 @@ fn choice_outlasts_all_nodes_until_it_is_forced() {
     one.kill();
     balancers[0].kill();
 
-    let (balancers, two) = (rivals.balancers(1), rivals.database("two"));
+    let mut balancers = rivals.balancers(1);
+    let mut two = rivals.database("two");
     balancers[0].wait_problem(&["one has the database db"]);
     assert!(greet(rivals.port).is_err());
     two.expect("undrain db --force", 0, &[]);
     assert_eq!(rivals.answer(), "two");
-    let one = rivals.database("one");
-    eventually("the old machine stands back", || one.log().contains("two has the database db"));
+    let mut one = rivals.database("one");
+    one.wait_problem(&["uses two for the database db"]);
     assert_eq!(rivals.answer(), "two");
+
+    // Only the old machine remembers the move now. A new balancer with a new name must not use it.
+    for node in [&mut one, &mut two, &mut balancers[0]] {
+        node.end();
+    }
+    rivals.delete_stored_routes();
+    let balancer = rivals.balancer(2);
+    let _one = rivals.database("one");
+    balancer.wait_problem(&["have not chosen one"]);
+    assert!(greet(rivals.port).is_err());
+}
+
+#[test]
+fn new_machine_serves_after_a_balancer_missed_the_move() {
+    let rivals = Rivals::new();
+    let mut balancers = rivals.balancers(2);
+    let mut one = rivals.database("one");
+    let _web = rivals.client();
+    balancers.iter().for_each(|lb| lb.wait_ready_backends("db", 1));
+    assert_eq!(rivals.answer(), "one");
+
+    balancers[1].end();
+    let two = rivals.database("two");
+    two.wait_problem(&["uses one for the database db"]);
+    one.expect("drain db", 0, &[]);
+    two.expect("undrain db", 0, &[]);
+    assert_eq!(rivals.answer(), "two");
+    one.end();
+    balancers[0].end();
+    rivals.delete_stored_routes();
+
+    // The second balancer still believes in the old machine, and the new one stands back.
+    let count_warnings = || two.log().matches("has the database db").count();
+    let warnings_before = count_warnings();
+    let second = rivals.balancer(2);
+    eventually("the new machine stands back", || count_warnings() > warnings_before);
+
+    let first = rivals.balancer(1);
+    assert_eq!(rivals.answer(), "two");
+    for balancer in [first, second] {
+        balancer.wait_ready_backends("db", 1);
+    }
+}
+
+#[test]
+fn new_offer_does_not_take_a_drained_database() {
+    let rivals = Rivals::new();
+    let balancer = rivals.balancer(1);
+    let one = rivals.database("one");
+    let _web = rivals.client();
+    assert_eq!(rivals.answer(), "one");
+
+    one.expect("drain db", 0, &[]);
+    let _two = rivals.database("two");
+    balancer.wait_problem(&["have not chosen two", "scrimp undrain db"]);
+
+    one.expect("undrain", 0, &[]);
+    assert_eq!(rivals.answer(), "one");
 }
 
 #[test]
