@@ -19,6 +19,9 @@
 //! primary db 3 db-2 db-2 released,shared
 //! ```
 
+#[cfg(test)]
+mod model_check;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;

@@ -1,0 +1,173 @@
+//! Decides whether a history is safe, from facts that no node has.
+//!
+//! The numbered exemptions are the unsafe histories in `deploy/docs/guides/database.md`. Change both together.
+
+use super::cluster::{BALANCERS, Balancer, Cluster, MACHINES, Network};
+use super::rules::Decision;
+use crate::app::Promotion;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(super) enum Outcome {
+    #[default]
+    Safe,
+    /// Old data has got connections in one of the exempt histories.
+    Exempt,
+    TwoMachines,
+    OldData,
+}
+
+/// How a balancer's choice contradicts the one that was made last.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Fork {
+    #[default]
+    None,
+    /// Both have the same term, so the balancers wait for a command.
+    Tie,
+    /// The earlier choice has the higher term, so it wins.
+    Overruled,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(super) struct Audit {
+    pub(super) outcome: Outcome,
+    /// The machine that got the last connection, and so has the newest data.
+    newest: Option<usize>,
+    /// The term and the primary of the choice that was made last.
+    last_choice: (u64, Option<usize>),
+    fork: Fork,
+    /// For each machine, whether a `scrimp undrain NAME` there can still take effect.
+    pub(super) has_command: [bool; MACHINES],
+    /// For each balancer, whether it could not reach the other one, and has not caught up since.
+    pub(super) is_apart: [bool; BALANCERS],
+}
+
+impl Audit {
+    /// Whether a balancer would catch up with the other one by hearing from it now.
+    pub(super) fn ends_separation(&self, balancer: usize, network: Network) -> bool {
+        self.is_apart[balancer] && network.links_balancers()
+    }
+}
+
+impl Cluster {
+    pub(super) fn knows_last_choice(&self, balancer: usize) -> bool {
+        let (term, primary) = self.audit.last_choice;
+        let decision = &self.balancers[balancer].decision;
+        decision.primary == primary && decision.term >= term
+    }
+
+    /// Returns for each machine whether its command can take effect after it has exited.
+    pub(super) fn unfinished_commands(&self) -> [bool; MACHINES] {
+        let highest_term = self.balancers[0].decision.term.max(self.balancers[1].decision.term);
+
+        // Exemption 4: a balancer has not heard yet that the command has exited. Or it has chosen the machine, which
+        // has not got a connection yet.
+        let is_unfinished = |machine: usize, balancer: &Balancer| {
+            let offer = balancer.inputs.offers[machine];
+            let is_asking = offer.is_some_and(|offer| offer.promotion != Promotion::None && !offer.is_down);
+            let is_chosen = balancer.decision.term == highest_term && balancer.decision.primary == Some(machine);
+            is_asking || (is_chosen && self.audit.newest != Some(machine))
+        };
+        std::array::from_fn(|at| {
+            self.audit.has_command[at] && self.balancers.iter().any(|balancer| is_unfinished(at, balancer))
+        })
+    }
+
+    /// Whether a running balancer knows the last choice, and yet a balancer does not use the machine with the newest
+    /// data, although nothing is wrong with it. That is a violation unless a message is pending.
+    pub(super) fn withholds_newest_data(&self) -> bool {
+        let Audit { outcome: Outcome::Safe, newest: Some(newest), fork: Fork::None, .. } = self.audit else {
+            return false;
+        };
+
+        let offer = &self.machines[newest].offer;
+        let is_usable = self.is_running(newest) && !offer.is_drained && offer.passes_check.is_none();
+        if !is_usable || self.network != Network::Whole || self.audit.has_command.contains(&true) {
+            return false;
+        }
+
+        let running = || (0..BALANCERS).filter(|at| self.balancers[*at].is_running);
+        running().any(|at| self.knows_last_choice(at))
+            && running().any(|at| self.balancers[at].decision.used != Some(newest))
+    }
+
+    pub(super) fn audit_start(&mut self, balancer: usize) {
+        // Exemption 1: a balancer that has never met the other one does not wait for it.
+        let decision = &self.balancers[balancer].decision;
+        self.audit.is_apart[balancer] = decision.term > 0 && !decision.has_met_peer;
+    }
+
+    /// Audits the `decision` of a balancer to begin a term, before it takes effect.
+    pub(super) fn audit_new_term(&mut self, balancer: usize, decision: &Decision) {
+        let choice = (decision.term, decision.primary);
+        if let Some(machine) = decision.primary
+            && choice != self.audit.last_choice
+        {
+            self.audit_machine(balancer, machine);
+            self.audit.last_choice = choice;
+        }
+    }
+
+    /// Audits which machines get connections now.
+    pub(super) fn audit_connections(&mut self) {
+        if !self.network.links_balancers() {
+            self.audit.is_apart = [true; BALANCERS];
+        }
+
+        let used = [0, 1].map(|at| self.balancers[at].decision.used.filter(|used| self.are_connected(at, *used)));
+
+        // Exemption 1: the balancers cannot reach each other.
+        let are_apart = self.audit.is_apart.contains(&true);
+        if matches!(used, [Some(one), Some(other)] if one != other) {
+            return self.conclude(if are_apart { Outcome::Exempt } else { Outcome::TwoMachines });
+        }
+
+        for (balancer, machine) in used.into_iter().enumerate() {
+            if let Some(machine) = machine
+                && self.audit.newest != Some(machine)
+            {
+                self.audit_machine(balancer, machine);
+                self.audit.newest = Some(machine);
+
+                // A command can also make a balancer that is alone use its outdated choice again.
+                if are_apart || !self.balancers[1 - balancer].is_running {
+                    self.audit.last_choice = (self.balancers[balancer].decision.term, Some(machine));
+                }
+            }
+        }
+
+        let (term, primary) = self.audit.last_choice;
+        for decision in self.balancers.iter().map(|balancer| &balancer.decision) {
+            if decision.primary != primary && decision.term >= term {
+                let fork = if decision.term == term { Fork::Tie } else { Fork::Overruled };
+                self.audit.fork = self.audit.fork.max(fork);
+            }
+        }
+    }
+
+    /// Audits that a balancer chooses or uses `machine`.
+    fn audit_machine(&mut self, balancer: usize, machine: usize) {
+        let has_old_data = self.audit.newest.is_some_and(|newest| newest != machine);
+
+        // With health checks, the database replicates its data, and decides itself which machine has the newest.
+        let has_check = self.machines[machine].offer.passes_check.is_some();
+        if !has_old_data || has_check || self.audit.has_command[machine] {
+            return;
+        }
+
+        // Exemption 2: neither the balancer nor the machine knows of the move.
+        let offer = self.balancers[balancer].inputs.offers[machine];
+        let has_machine_told = offer.is_some_and(|offer| offer.knows_move && !offer.is_down);
+        let is_move_unknown = !self.knows_last_choice(balancer) && !has_machine_told;
+
+        // Exemption 3: a balancer that had missed a move has chosen again.
+        let is_overruled = self.audit.fork == Fork::Overruled;
+        self.conclude(if is_move_unknown || is_overruled { Outcome::Exempt } else { Outcome::OldData });
+    }
+
+    /// Ends the history. The first outcome counts, because the later ones follow from it.
+    fn conclude(&mut self, outcome: Outcome) {
+        if self.audit.outcome == Outcome::Safe {
+            self.audit.outcome = outcome;
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Connects the model to the real rules.
+//!
+//! Millions of states share a few thousand inputs of a balancer. So each result is computed once, and a state refers to
+//! a balancer's [`Elections`] by a number. That keeps the check fast enough without optimization.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use foldhash::HashMap;
+use parking_lot::Mutex;
+
+use super::cluster::{MACHINES, Offer};
+use crate::app::AppState;
+use crate::backend::BackendHealth;
+use crate::member::NodeId;
+use crate::name::NodeName;
+use crate::pool::primary::{Candidate, Elections, PrimaryChoice, Votes, tests};
+
+/// The number of an [`Elections`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(super) struct StateId(usize);
+
+/// A balancer's knowledge of the other one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(super) enum Peer {
+    /// This balancer has just started, and has not met any member yet.
+    #[default]
+    Unknown,
+    Down,
+    /// The peer is a member, but its state has not arrived.
+    Unheard,
+    Heard(StateId),
+}
+
+/// All that a balancer's decision depends on.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(super) struct Inputs {
+    pub(super) state: StateId,
+    pub(super) offers: [Option<Offer>; MACHINES],
+    pub(super) peer: Peer,
+}
+
+/// The result of one step of a balancer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Decision {
+    pub(super) state: StateId,
+    /// The state as the balancer saves and sends it.
+    pub(super) saved: StateId,
+    pub(super) term: u64,
+    pub(super) primary: Option<usize>,
+    /// Whether the balancer has begun the term in this step, and not learned it.
+    pub(super) is_new_term: bool,
+    pub(super) has_met_peer: bool,
+    /// The machine that gets new connections.
+    pub(super) used: Option<usize>,
+    pub(super) choices: [Option<PrimaryChoice>; MACHINES],
+}
+
+pub(super) struct Rules {
+    pub(super) next_standby: fn(Option<u64>, &[PrimaryChoice], bool) -> Option<u64>,
+    memo: Mutex<Memo>,
+}
+
+#[derive(Default)]
+struct Memo {
+    states: Vec<Elections>,
+    ids: HashMap<Elections, StateId>,
+    decisions: HashMap<Inputs, Decision>,
+}
+
+impl Rules {
+    pub(super) fn new(next_standby: fn(Option<u64>, &[PrimaryChoice], bool) -> Option<u64>) -> Self {
+        // The default `StateId` stands for a balancer without state.
+        let mut memo = Memo::default();
+        memo.intern(Elections::default());
+
+        Self { next_standby, memo: Mutex::new(memo) }
+    }
+
+    /// Runs one step of a balancer.
+    pub(super) fn decide(&self, inputs: &Inputs) -> Decision {
+        let mut memo = self.memo.lock();
+        if let Some(decision) = memo.decisions.get(inputs) {
+            return *decision;
+        }
+
+        let decision = memo.compute(inputs);
+        memo.decisions.insert(*inputs, decision);
+        decision
+    }
+}
+
+impl Memo {
+    fn intern(&mut self, state: Elections) -> StateId {
+        *self.ids.entry(state).or_insert_with_key(|state| {
+            self.states.push(state.clone());
+            StateId(self.states.len() - 1)
+        })
+    }
+
+    fn compute(&mut self, inputs: &Inputs) -> Decision {
+        let votes = match inputs.peer {
+            Peer::Unknown => Votes { is_incomplete: true, ..Votes::default() },
+            Peer::Down => Votes::default(),
+            Peer::Unheard => Votes { is_incomplete: true, has_unheard_peer: true, ..Votes::default() },
+            Peer::Heard(state) => Votes { peers: vec![self.states[state.0].clone()], ..Votes::default() },
+        };
+        let candidates = (0..).zip(inputs.offers).filter_map(|(number, offer)| Some(candidate(number, offer?)));
+        let offers = BTreeMap::from([("db".parse().unwrap(), candidates.collect())]);
+
+        let last = &self.states[inputs.state.0];
+        let known_term = votes.peers.iter().chain([last]).flat_map(|state| state.0.values()).map(|db| db.term).max();
+        let (next, databases) = last.next(&offers, &votes, &BTreeSet::new());
+
+        let election = next.0.values().next().cloned().unwrap_or_default();
+        let database = databases.into_values().next().unwrap_or_default();
+        let machine = |name: &NodeName| name.as_str().trim_start_matches("db-").parse().unwrap();
+        Decision {
+            saved: self.intern(Elections::read(&next.to_string())),
+            state: self.intern(next),
+            term: election.term,
+            primary: election.primary.as_ref().map(machine),
+            is_new_term: election.term > known_term.unwrap_or(0),
+            has_met_peer: election.is_shared,
+            used: database.primary.as_ref().filter(|name| database.uses(name)).map(machine),
+            choices: std::array::from_fn(|at| database.choices.get(&NodeId(at as u64)).copied()),
+        }
+    }
+}
+
+fn candidate(number: u8, offer: Offer) -> Candidate {
+    let mut candidate = tests::offer(number);
+    if offer.is_down {
+        candidate.health = BackendHealth::Down;
+    }
+    if offer.is_drained {
+        candidate.state = AppState::Draining;
+    } else if offer.passes_check == Some(false) {
+        candidate.state = AppState::Starting;
+    }
+
+    let settings = candidate.app.settings_mut();
+    settings.stays_drained = offer.is_drained;
+    settings.has_health_port = offer.passes_check.is_some();
+    settings.standby_term = offer.standby_term;
+    settings.promotion = offer.promotion;
+    candidate
+}
