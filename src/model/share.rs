@@ -31,7 +31,7 @@ impl KeyOwner {
     pub const BALANCER: Self = Self(0);
 
     /// Returns the share of a member. All machines that have joined with one reusable invitation have one share
-    /// together, because whoever has that invitation can get any number of keys.
+    /// together, because a thief of that invitation can get any number of keys.
     #[must_use]
     pub fn of(member: &Member) -> Self {
         let name = match member.pass.as_deref().map(|pass| (&pass.origin, &pass.node)) {
@@ -131,7 +131,7 @@ impl Shares {
         }
     }
 
-    /// Returns the owner that must lose next: the largest site of the largest key. Among equals, it is the one that has
+    /// Returns the owner that must lose next: the largest site of the largest key. Among equals, it is the owner that has
     /// not grown for the longest time. Returns `None` if nothing is used.
     #[must_use]
     pub fn largest(&self) -> Option<Owner> {

@@ -144,7 +144,7 @@ impl State {
         let variants: Variants = new.into_iter().chain(others.cloned()).take(VARIANTS_MAX).collect();
         let Some(newest) = variants.first() else { return self.entries.remove(key) };
 
-        // If several keys serve a site, the one that has responded last pays for all variants of the URL.
+        // If several keys serve a site, the key of the newest response pays for all variants of the URL.
         let owner = newest.backend().owner;
         let bytes = variants.iter().map(|cached| cached.charge.bytes()).sum();
         self.entries.insert(key.into(), variants, owner, bytes);
@@ -372,5 +372,35 @@ impl Fill {
 impl Drop for Fill {
     fn drop(&mut self) {
         self.cache.state.lock().fills.remove(&self.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use scrimp_model::app::Protocol;
+    use scrimp_model::member::{Reach, Roster};
+    use scrimp_model::name::Port;
+    use scrimp_model::pool::PoolInputs;
+    use scrimp_model::share::KeyOwner;
+
+    use super::*;
+
+    #[test]
+    fn changing_backend_purges_no_stale_page_of_another() {
+        let roster =
+            Roster::of_one(([10, 0, 0, 1], 8080).into(), Protocol::Http, Port::new(80).unwrap(), Reach::Answers);
+        let pools = Pools::default().next(&roster, &PoolInputs::default(), Instant::now().into());
+        let stale_source = |key: &str| {
+            let backend =
+                Backend { owner: KeyOwner::named(key).into(), ..Backend::clone(&pools.routes[0].pool.backends[0]) };
+            let origin = Origin::new(&Arc::new(backend), &pools).unwrap();
+            Arc::new(Source::new(origin, Validity::Stale, Revocations::none()))
+        };
+
+        let sources: Vec<_> = ["shop"].into_iter().chain(["changing"; 200]).map(stale_source).collect();
+        limit_stale_sources(&sources);
+
+        let is_kept: Vec<bool> = sources.iter().map(|source| source.validity() == Validity::Stale).collect();
+        assert_eq!(is_kept, [&[true][..], &[false; 73], &[true; 127]].concat());
     }
 }

@@ -339,7 +339,8 @@ impl ReadBatch<'_> {
             self.record_unserved(key.client);
             return None;
         };
-        let slot = if is_full(pool, limit) { None } else { self.take_slot(flows, key.client.ip(), now) };
+        flows.set_owner(self.group, pool.owner);
+        let slot = if is_full(pool, limit) { None } else { self.take_slot(flows, &key, now) };
         let Some(slot) = slot else {
             self.count(|counters| &counters.udp_full);
             return None;
@@ -357,13 +358,13 @@ impl ReadBatch<'_> {
         Some(flow)
     }
 
-    /// Reserves room for a new flow of `client` within the limit on flows, and evicts another flow if necessary.
-    fn take_slot(&self, flows: &mut Flows<Entry>, client: IpAddr, now: Instant) -> Option<FlowSlot> {
+    /// Reserves room for the new flow `key` within the limit on flows, and evicts another flow if necessary.
+    fn take_slot(&self, flows: &mut Flows<Entry>, key: &Key, now: Instant) -> Option<FlowSlot> {
         if let Some(slot) = self.take_free_slot() {
             return Some(slot);
         }
 
-        let victim = flows.evictable(now.into(), REPLY_TIMEOUT).or_else(|| flows.evictable_of_busy_host(client))?;
+        let victim = flows.victim(key, now.into(), REPLY_TIMEOUT)?;
         flows.remove(victim);
         self.take_free_slot()
     }
@@ -486,7 +487,7 @@ impl ReadBatch<'_> {
             if is_own_port { Err(io::ErrorKind::ConnectionRefused.into()) } else { watched(socket::connect(address)?) }
         };
 
-        open().or_else(|error| match flows.evictable(now.into(), REPLY_TIMEOUT) {
+        open().or_else(|error| match flows.evictable(now.into(), REPLY_TIMEOUT, |_| true) {
             // A local error may mean that no file descriptor is left. Evict a flow to free one, and try again.
             Some(id) if is_local_error(&error) => {
                 flows.remove(id);

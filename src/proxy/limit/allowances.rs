@@ -2,8 +2,12 @@
 //! used.
 //!
 //! A keyed hash assigns each key to a set of [`WAYS`] entries, so an attacker cannot target another client's entry. A
-//! new key replaces the least used entry of its set, and the client of that entry starts over with a full allowance. A
-//! flood of addresses therefore locks no client out, and clients that are near their limit are forgotten last.
+//! new key replaces an entry of its set, and the client of that entry starts over with a full allowance. A flood of
+//! addresses therefore locks no client out.
+//!
+//! Each set is shared fairly: see [`scrimp_model::share`]. If no entry is unused, the owner with the most entries in the
+//! set loses its least used one. So a flood at one site does not reset the limits of another, and clients that are near
+//! their limit are forgotten last.
 //! This module does no I/O.
 
 use std::hash::{BuildHasher as _, Hash, RandomState};
@@ -11,6 +15,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
+use scrimp_model::share::Owner;
 
 /// Number of entries in each bucket (`Set`) of the hash table.
 const WAYS: usize = 8;
@@ -25,9 +30,16 @@ pub(crate) trait Allowance: Default {
     fn used(&self, now: Duration) -> f64;
 }
 
-/// One bucket of the hash table. Each entry is the hash of a client's key, and how much of its limit that client has
-/// used.
-type Set<A> = [(u64, A); WAYS];
+#[derive(Debug, Default)]
+struct Entry<A> {
+    /// The hash of the client's key.
+    hash: u64,
+    owner: Owner,
+    allowance: A,
+}
+
+/// One bucket of the hash table.
+type Set<A> = [Entry<A>; WAYS];
 
 /// A hash table with how much of its limit each client has used, shared by all workers. Each bucket (`Set`) has its own
 /// lock.
@@ -45,19 +57,25 @@ impl<A: Allowance> Allowances<A> {
     }
 
     /// Calls `change` with the allowance of `key` and the time since the table was created. An unknown key gets a full
-    /// allowance.
-    pub(crate) fn update<T>(&self, key: impl Hash, now: Instant, change: impl FnOnce(&mut A, Duration) -> T) -> T {
+    /// allowance, which counts against the share of `owner`.
+    pub(crate) fn update<T>(
+        &self,
+        owner: Owner,
+        key: impl Hash,
+        now: Instant,
+        change: impl FnOnce(&mut A, Duration) -> T,
+    ) -> T {
         let hash = self.hasher.hash_one(key);
         let now = now.saturating_duration_since(self.created);
 
         let mut set = self.lock(hash);
-        let at = set.iter().position(|(other, _)| *other == hash).unwrap_or_else(|| {
-            let least_used = (0..WAYS).min_by(|a, b| set[*a].1.used(now).total_cmp(&set[*b].1.used(now))).unwrap_or(0);
-            set[least_used] = (hash, A::default());
-            least_used
+        let at = set.iter().position(|entry| entry.hash == hash).unwrap_or_else(|| {
+            let at = replaceable(&set, owner, now);
+            set[at] = Entry { hash, owner, allowance: A::default() };
+            at
         });
 
-        change(&mut set[at].1, now)
+        change(&mut set[at].allowance, now)
     }
 
     /// Like [`Self::update`], but adds nothing. Returns `None` if the table does not have `key`.
@@ -71,8 +89,8 @@ impl<A: Allowance> Allowances<A> {
         let now = now.saturating_duration_since(self.created);
 
         let mut set = self.lock(hash);
-        let (_, allowance) = set.iter_mut().find(|(other, _)| *other == hash)?;
-        Some(change(allowance, now))
+        let entry = set.iter_mut().find(|entry| entry.hash == hash)?;
+        Some(change(&mut entry.allowance, now))
     }
 
     /// Locks the bucket of the hash table that `hash` selects.
@@ -87,4 +105,17 @@ impl<A: Allowance> Allowances<A> {
     pub(crate) fn memory(&self) -> usize {
         self.sets.get().map_or(0, |sets| size_of_val(&**sets))
     }
+}
+
+/// Returns the position of the entry that a new entry of `newcomer` replaces.
+fn replaceable<A: Allowance>(set: &Set<A>, newcomer: Owner, now: Duration) -> usize {
+    let used = set.each_ref().map(|entry| entry.allowance.used(now));
+    if let Some(unused) = used.iter().position(|used| *used <= 0.0) {
+        return unused;
+    }
+
+    let owners = || set.iter().map(|entry| entry.owner).chain([newcomer]);
+    let sizes = set.each_ref().map(|entry| entry.owner.use_among(owners()));
+    let loses_first = |a: &usize, b: &usize| sizes[*b].cmp(&sizes[*a]).then(used[*a].total_cmp(&used[*b]));
+    (0..WAYS).min_by(loses_first).unwrap_or(0)
 }

@@ -66,7 +66,7 @@ pub(crate) enum LoginError {
 struct WrongPasswords([Duration; WRONG_MAX]);
 
 impl Allowance for WrongPasswords {
-    /// The number of clients whose wrong passwords are tracked, which takes 1.3 MiB. That is more clients than can have
+    /// The number of clients whose wrong passwords are tracked, which takes 1.4 MiB. That is more clients than can have
     /// a password verified in a minute.
     const ENTRIES: usize = 8192;
 
@@ -191,7 +191,7 @@ impl Logins {
 
         // Count the password as wrong before verifying it, so that an attacker cannot avoid the limit on wrong
         // passwords by abandoning the request.
-        self.wrong.update(&key, now, WrongPasswords::add);
+        self.wrong.update(owner, &key, now, WrongPasswords::add);
 
         // Verify the password of an unknown name against another user's hash, so that timing does not reveal which
         // names exist.
@@ -218,7 +218,8 @@ impl Logins {
 
             let digest = logins.digest(&user, &password);
             let now = Instant::now();
-            logins.right.update(digest, now, |right, now| *right = RightPassword { digest, until: now + REMEMBERED });
+            let remember = |right: &mut RightPassword, now| *right = RightPassword { digest, until: now + REMEMBERED };
+            logins.right.update(owner, digest, now, remember);
             logins.wrong.update_known(&key, now, WrongPasswords::remove_last);
             Ok(user)
         };

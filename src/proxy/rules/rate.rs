@@ -18,7 +18,8 @@ pub(super) fn apply(route: &RouteContext<'_>, request: &mut Request) -> Verdict 
     }
     request.is_rate_counted = true;
 
-    match route.client.worker.shared.rates.take(route.pool.scope(), limit, request.client, Instant::now()) {
+    let rates = &route.client.worker.shared.rates;
+    match rates.take(route.pool.owner, route.pool.scope(), limit, request.client, Instant::now()) {
         Ok(()) => Verdict::Continue(()),
         Err(wait) => Verdict::Break(too_many("too many requests from your address", wait).by_step(RuleStep::Rate)),
     }

@@ -11,6 +11,8 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use scrimp_model::share::{Owner, Shares};
+
 use crate::io::lru::{List, Table};
 use crate::limit::hosts::Hosts;
 
@@ -42,6 +44,8 @@ pub(crate) struct Flows<T> {
     hosts: Hosts,
     table: Table<Entry<T>>,
     groups: Vec<Option<Lists>>,
+    /// The number of flows of each group's owner.
+    shares: Shares,
 }
 
 #[derive(Debug)]
@@ -57,11 +61,19 @@ struct Entry<T> {
 struct Lists {
     unproven: List,
     proven: List,
+    /// The owner of the application at the group's port.
+    owner: Owner,
 }
 
 impl<T> Default for Flows<T> {
     fn default() -> Self {
-        Self { index: HashMap::new(), hosts: Hosts::default(), table: Table::default(), groups: Vec::new() }
+        Self {
+            index: HashMap::new(),
+            hosts: Hosts::default(),
+            table: Table::default(),
+            groups: Vec::new(),
+            shares: Shares::default(),
+        }
     }
 }
 
@@ -94,6 +106,21 @@ impl<T> Flows<T> {
         is_empty
     }
 
+    /// Charges the flows of a group to `owner` from now on.
+    pub(super) fn set_owner(&mut self, group: Group, owner: Owner) {
+        let Some(Some(lists)) = self.groups.get_mut(group.0 as usize) else { return };
+        if lists.owner != owner {
+            let count = lists.unproven.len() + lists.proven.len();
+            self.shares.subtract(lists.owner, count);
+            self.shares.add(owner, count);
+            lists.owner = owner;
+        }
+    }
+
+    fn owner_of(&self, group: Group) -> Owner {
+        self.groups.get(group.0 as usize).and_then(Option::as_ref).map(|lists| lists.owner).unwrap_or_default()
+    }
+
     pub(super) fn find(&self, key: &Key) -> Option<FlowId> {
         self.index.get(key).copied().map(FlowId)
     }
@@ -112,6 +139,7 @@ impl<T> Flows<T> {
         let at = self.table.insert(Entry { key, value, is_proven: false, last_active: now });
         self.index.insert(key, at);
         self.hosts.add(key.client.ip());
+        self.shares.add(self.owner_of(key.group), 1);
         self.change_list(at, Table::link);
         FlowId(at)
     }
@@ -134,6 +162,7 @@ impl<T> Flows<T> {
         let entry = self.table.remove(id.0)?;
         self.index.remove(&entry.key);
         self.hosts.remove(entry.key.client.ip());
+        self.shares.subtract(self.owner_of(entry.key.group), 1);
 
         if self.index.is_empty() {
             // The last flow is gone, so free the capacity that the hash map may have grown to during a flood.
@@ -142,10 +171,28 @@ impl<T> Flows<T> {
         Some(entry.value)
     }
 
-    /// Finds the flow that a new one may evict: in the group with the most unproven flows, the unproven flow that has
-    /// been idle longest. Returns `None` if its last datagram came within the last `quiet`.
-    pub(super) fn evictable(&self, now: Instant, quiet: Duration) -> Option<FlowId> {
-        let lists = self.groups.iter().flatten().max_by_key(|lists| lists.unproven.len())?;
+    /// Chooses the flow that the new flow `key` evicts from a full table. Returns `None` if the new flow must be refused.
+    /// An unproven flow counts as quiet after `quiet`.
+    pub(super) fn victim(&self, key: &Key, now: Instant, quiet: Duration) -> Option<FlowId> {
+        // A site below its share takes a flow of the largest site, if necessary a proven one.
+        let newcomer = self.owner_of(key.group);
+        if let Some(donor) = self.shares.donor_for(newcomer) {
+            let of_donor = || self.groups.iter().flatten().filter(|lists| lists.owner == donor);
+            let mut lists = of_donor().map(|lists| &lists.unproven).chain(of_donor().map(|lists| &lists.proven));
+            return lists.find_map(|list| self.oldest_if_quiet(list, now, Duration::ZERO));
+        }
+
+        // Otherwise, the newcomer's site is about as large as the largest. Smaller sites lose nothing.
+        let largest = self.shares.largest();
+        let may_lose = |owner: Owner| owner == newcomer || Some(owner) == largest;
+        self.evictable(now, quiet, may_lose).or_else(|| self.evictable_of_busy_host(key.client.ip(), may_lose))
+    }
+
+    /// Finds the flow that a new one may evict: in the group with the most unproven flows whose owner `may_lose`, the
+    /// unproven flow that has been idle longest. Returns `None` if its last datagram came within the last `quiet`.
+    pub(super) fn evictable(&self, now: Instant, quiet: Duration, may_lose: impl Fn(Owner) -> bool) -> Option<FlowId> {
+        let groups = self.groups.iter().flatten().filter(|lists| may_lose(lists.owner));
+        let lists = groups.max_by_key(|lists| lists.unproven.len())?;
         self.oldest_if_quiet(&lists.unproven, now, quiet)
     }
 
@@ -156,11 +203,11 @@ impl<T> Flows<T> {
     ///
     /// Compares a few random flows, so that the cost does not grow with their number. A host with a quarter of all
     /// flows is found nine times out of ten.
-    pub(super) fn evictable_of_busy_host(&self, newcomer: IpAddr) -> Option<FlowId> {
+    fn evictable_of_busy_host(&self, newcomer: IpAddr, may_lose: impl Fn(Owner) -> bool) -> Option<FlowId> {
         let positions = self.table.positions();
         let drawn = (0..DRAWS.min(positions)).filter_map(|_| {
             let at = u32::try_from(fastrand::usize(..positions)).ok()?;
-            let entry = self.table.get(at)?;
+            let entry = self.table.get(at).filter(|entry| may_lose(self.owner_of(entry.key.group)))?;
             Some((self.hosts.count(entry.key.client.ip()), Reverse(entry.last_active), at))
         });
 
@@ -215,6 +262,8 @@ impl<T> Flows<T> {
 
 #[cfg(test)]
 mod tests {
+    use scrimp_model::share::KeyOwner;
+
     use super::*;
 
     fn key(group: Group, client: u16) -> Key {
@@ -235,8 +284,9 @@ mod tests {
         flows.insert(key(large, 2), "second", at(2));
         flows.insert(key(large, 3), "third", at(3));
 
-        let quietest =
-            |flows: &Flows<&'static str>, now| flows.evictable(now, QUIET).and_then(|id| flows.get(id)).copied();
+        let quietest = |flows: &Flows<&'static str>, now| {
+            flows.evictable(now, QUIET, |_| true).and_then(|id| flows.get(id)).copied()
+        };
         assert_eq!(quietest(&flows, at(10)), None, "no flow has been quiet for long enough");
         assert_eq!(quietest(&flows, at(11)), Some("first"));
 
@@ -272,16 +322,16 @@ mod tests {
 
         let crowd = "2001:db8::99".parse().unwrap();
         let newcomer = "2001:db8:0:1::1".parse().unwrap();
-        assert_eq!(flows.evictable_of_busy_host(crowd), None, "a host does not replace its own flows");
+        assert_eq!(flows.evictable_of_busy_host(crowd, |_| true), None, "a host does not replace its own flows");
 
         // Retry each eviction, because a single random sample may contain no flow of the busy network.
         for remaining in (2..=60).rev() {
-            let Some(id) = (0..1000).find_map(|_| flows.evictable_of_busy_host(newcomer)) else {
+            let Some(id) = (0..1000).find_map(|_| flows.evictable_of_busy_host(newcomer, |_| true)) else {
                 panic!("{remaining} left")
             };
             assert!(flows.remove(id).unwrap().is_ipv6());
         }
-        assert_eq!(flows.evictable_of_busy_host(newcomer), None, "each host has one flow");
+        assert_eq!(flows.evictable_of_busy_host(newcomer, |_| true), None, "each host has one flow");
         assert_eq!((flows.len(), flows.hosts.len()), (4, 4));
 
         // A host that has only 2 of many flows is not busy, and loses none.
@@ -290,7 +340,34 @@ mod tests {
                 flows.insert(key_of([10, 0, 0, last], port), local, start);
             }
         }
-        assert!((0..100).all(|_| flows.evictable_of_busy_host(newcomer).is_none()));
+        assert!((0..100).all(|_| flows.evictable_of_busy_host(newcomer, |_| true).is_none()));
+    }
+
+    #[test]
+    fn site_gets_and_keeps_its_share_of_a_full_table() {
+        let mut flows = Flows::default();
+        let start = Instant::now();
+        let [game, dns] = ["game", "dns"].map(|name| {
+            let group = flows.open_group();
+            flows.set_owner(group, KeyOwner::named(name).into());
+            group
+        });
+
+        // The game's clients prove their addresses, and each has another one. Those of the DNS server stay unproven.
+        let clients = [(game, 0..100), (dns, 100..130), (game, 130..250)];
+        for (group, host) in clients.into_iter().flat_map(|(group, hosts)| hosts.map(move |host| (group, host))) {
+            let key = Key { client: ([10, 0, 0, host], 1).into(), ..key(group, 1) };
+            if flows.len() == 100 {
+                let Some(victim) = flows.victim(&key, start + QUIET, QUIET) else { continue };
+                flows.remove(victim);
+            }
+
+            let id = flows.insert(key, (), start);
+            if group == game {
+                flows.prove(id);
+            }
+        }
+        assert_eq!([game, dns].map(|group| flows.of_group(group).len()), [70, 30]);
     }
 
     /// A flow in the plain list that serves as the reference for the table.
@@ -356,7 +433,7 @@ mod tests {
             let largest = groups.into_iter().max_by_key(|group| unproven(*group).count()).unwrap();
             let quietest =
                 unproven(largest).min_by_key(|flow| flow.active_ms).filter(|flow| flow.active_ms + 10 <= now);
-            let id = flows.evictable(at, QUIET);
+            let id = flows.evictable(at, QUIET, |_| true);
             assert_eq!(id.and_then(|id| flows.get(id)).copied(), quietest.map(|flow| flow.value));
             assert_eq!(flows.len(), model.len());
 

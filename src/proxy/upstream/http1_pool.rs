@@ -12,6 +12,7 @@ use foldhash::HashMap;
 use scrimp_model::app::Protocol;
 use scrimp_model::backend::{Backend, Load};
 use scrimp_model::pass::PassDigest;
+use scrimp_model::share::{Owner, Shares};
 use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 
@@ -100,6 +101,7 @@ fn key(backend: &Backend) -> Key {
 struct Idle {
     upstream: Box<Upstream>,
     load: Arc<Load>,
+    owner: Owner,
     since: Instant,
 }
 
@@ -144,7 +146,7 @@ impl UpstreamPool {
     }
 
     /// Puts a connection that has been idle since `since` into the pool. Closes it instead if its backend accepts no
-    /// new requests, or if the limit on backend connections has no slot for it.
+    /// new requests, or if the limit on backend connections is reached and its owner has its share.
     pub(crate) fn keep(
         &self,
         admission: &Arc<Admission>,
@@ -152,8 +154,13 @@ impl UpstreamPool {
         mut upstream: Box<Upstream>,
         since: Instant,
     ) {
-        if !accepts_work(&backend.load) || !upstream.become_idle(admission) {
+        if !accepts_work(&backend.load) {
             return;
+        }
+
+        if !upstream.become_idle(admission) {
+            let Some(slot) = self.take_slot_of_largest(backend.owner) else { return };
+            upstream.slot = Some(slot);
         }
 
         let mut by_backend = self.idle.borrow_mut();
@@ -161,7 +168,20 @@ impl UpstreamPool {
         if idle.len() >= IDLE_MAX {
             idle.remove(0);
         }
-        idle.push(Idle { upstream, load: Arc::clone(&backend.load), since });
+        idle.push(Idle { upstream, load: Arc::clone(&backend.load), owner: backend.owner, since });
+    }
+
+    /// Closes the oldest idle connection of the largest owner, and returns its slot. Returns `None` if `newcomer` already
+    /// has its share of the idle connections.
+    #[cold]
+    fn take_slot_of_largest(&self, newcomer: Owner) -> Option<BackendSlot> {
+        let mut by_backend = self.idle.borrow_mut();
+        let shares: Shares = by_backend.values().filter_map(|idle| Some((idle.first()?.owner, idle.len()))).collect();
+        let donor = shares.donor_for(newcomer)?;
+
+        let of_donor = by_backend.values_mut().filter(|idle| idle.first().is_some_and(|first| first.owner == donor));
+        let oldest = of_donor.min_by_key(|idle| idle[0].since)?;
+        oldest.remove(0).upstream.slot.take()
     }
 
     /// Closes all idle connections to free file descriptors. Returns whether there were any.
@@ -182,4 +202,43 @@ impl UpstreamPool {
 
 fn accepts_work(load: &Load) -> bool {
     !load.is_removed() && !load.is_unready()
+}
+
+#[cfg(test)]
+mod tests {
+    use scrimp_model::member::{Reach, Roster};
+    use scrimp_model::name::Port;
+    use scrimp_model::pool::{PoolInputs, Pools};
+    use scrimp_model::share::KeyOwner;
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn key_with_many_sites_leaves_idle_connections_to_another() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let roster = Roster::of_one(address, Protocol::Http, Port::new(80).unwrap(), Reach::Answers);
+        let pools = Pools::default().next(&roster, &PoolInputs::default(), Instant::now().into());
+
+        // Half of the 16 file descriptors are for extra backend connections.
+        let mut admission = Admission::default();
+        admission.descriptors = 16;
+        let admission = Arc::new(admission);
+        let pool = UpstreamPool::default();
+
+        let sites_of_flood = (1..=20).map(|port| ("flood", port));
+        for (key, port) in sites_of_flood.clone().chain([("shop", 99); 10]).chain(sites_of_flood) {
+            let backend = Backend {
+                owner: KeyOwner::named(key).site(&format!("app-{port}").parse().unwrap()),
+                address: SocketAddr::new(address.ip(), port),
+                ..Backend::clone(&pools.routes[0].pool.backends[0])
+            };
+            let stream = Stream::Plain(TcpStream::connect(address).await.unwrap());
+            pool.keep(&admission, &backend, Box::new(Upstream::new(stream, None, None)), Instant::now());
+        }
+
+        let shares: Shares = pool.idle.borrow().values().flatten().map(|idle| (idle.owner, 1)).collect();
+        assert_eq!(["flood", "shop"].map(|key| shares.of_key(KeyOwner::named(key))), [4, 4]);
+    }
 }

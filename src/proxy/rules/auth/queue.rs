@@ -1,7 +1,7 @@
 //! Queues the forward authentication checks for a login server that has reached its limit `connections`.
 //!
-//! A check takes three FIFO locks: that of its client, of its application and of the login server. So the applications
-//! take turns, and so do the clients of each.
+//! A check takes four FIFO locks: that of its client, of its site, of its backend's key and of the login server. So the
+//! keys take turns, within each key its sites, and within each site its clients.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -9,7 +9,8 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use scrimp_model::backend::{Lease, Rank};
-use scrimp_model::name::{AppName, DomainPattern, Hostname, NodeName};
+use scrimp_model::name::Hostname;
+use scrimp_model::share::{KeyOwner, Owner};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{sleep, timeout};
 
@@ -23,12 +24,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// limit.
 #[derive(Debug, PartialEq, Eq, Hash)]
 enum Group {
-    Client(Hostname, IpAddr, AppName, Option<DomainPattern>),
-    App(Hostname, AppName),
-    /// The authentication checks for all applications of a backend that was invited only for certain domains. They
-    /// queue on one lock, so that the backend cannot get a larger share of the login server's capacity by offering more
-    /// applications.
-    Limited(Hostname, Option<NodeName>),
+    Client(Hostname, Owner, IpAddr),
+    Site(Hostname, Owner),
+    Key(Hostname, KeyOwner),
     Server(Hostname),
 }
 
@@ -92,15 +90,10 @@ pub(super) async fn pick(
 
     let wait = async {
         let turns = &worker.shared.login_turns;
-        let (app, site) = route.pool.scope();
-        let _client = turns.take(Group::Client(server.clone(), address, app.clone(), site.cloned())).await;
-        let owner = match site {
-            Some(_) => {
-                Group::Limited(server.clone(), route.pool.backends.first().map(|backend| backend.node_name.clone()))
-            }
-            None => Group::App(server.clone(), app.clone()),
-        };
-        let _owner = turns.take(owner).await;
+        let owner = route.pool.owner;
+        let _client = turns.take(Group::Client(server.clone(), owner, address)).await;
+        let _site = turns.take(Group::Site(server.clone(), owner)).await;
+        let _key = turns.take(Group::Key(server.clone(), owner.key)).await;
         let _server = turns.take(Group::Server(server.clone())).await;
 
         loop {
