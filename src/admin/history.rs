@@ -12,7 +12,7 @@ mod steps;
 mod tests;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -20,6 +20,7 @@ use meter::Meter;
 pub(crate) use meter::OwnResponses;
 use scrimp_model::name::AppName;
 use scrimp_model::pool::Pools;
+use scrimp_model::share::{Owner, Shares, keep_fairly};
 use serde::{Deserialize, Serialize};
 use series::{RATE, Series};
 use steps::{Axis, Steps};
@@ -164,8 +165,7 @@ impl History {
 impl Record {
     /// Updates the set of traffic time series to match the applications and backends in `pools`.
     fn follow(&mut self, pools: &Pools) {
-        let routed = pools.routes.iter().map(|route| &route.pool.app);
-        let apps: BTreeSet<&AppName> = pools.endpoints.keys().map(|(app, _)| app).chain(routed).collect();
+        let apps = app_owners(pools);
 
         for series in &mut self.series {
             if let (app, Some(address)) = &series.key {
@@ -173,25 +173,35 @@ impl Record {
                 series.is_present = endpoint.is_some();
                 if let Some(endpoint) = endpoint {
                     series.node = Some(endpoint.node_name.clone());
+                    series.owner = endpoint.owner;
                 }
             } else {
-                series.is_present = apps.contains(&series.key.0);
+                let owner = apps.get(&series.key.0);
+                series.is_present = owner.is_some();
+                series.owner = owner.copied().unwrap_or_default();
             }
         }
 
         // Create the series of new applications and backends.
         let known: HashSet<_> = self.series.iter().map(|series| (&series.key.0, series.key.1)).collect();
-        let backends =
-            pools.endpoints.iter().map(|((app, address), endpoint)| (app, Some(*address), Some(&endpoint.node_name)));
-        let wanted = apps.into_iter().map(|app| (app, None, None)).chain(backends);
-        let missing = wanted.filter(|(app, address, _)| !known.contains(&(*app, *address))).take(SERIES_MAX);
-        let new: Vec<_> =
-            missing.map(|(app, address, node)| Series::new((app.clone(), address), node.cloned())).collect();
-        self.series.extend(new);
+        let of_apps = apps.into_iter().map(|(app, owner)| (app, None, None, owner));
+        let of_backends = pools
+            .endpoints
+            .iter()
+            .map(|((app, address), endpoint)| (app, Some(*address), Some(&endpoint.node_name), endpoint.owner));
+        let mut missing: Vec<_> =
+            of_apps.chain(of_backends).filter(|(app, address, ..)| !known.contains(&(*app, *address))).collect();
+        keep_fairly(&mut missing, SERIES_MAX, |(.., owner)| *owner);
+        for (app, address, node, owner) in missing {
+            self.series.push(Series::new((app.clone(), address), node.cloned(), owner));
+        }
 
-        // If there are too many time series, keep those that are still in the pools first. Then prefer applications to
-        // single backends, and older series to newer ones.
+        // If there are too many time series, share them fairly between the owners that are still in the pools. Each
+        // owner keeps its application before single backends, and older series before newer ones.
         self.series.sort_by_key(|series| Reverse((series.is_present, series.is_application())));
+        let absent = self.series.split_off(self.series.partition_point(|series| series.is_present));
+        keep_fairly(&mut self.series, SERIES_MAX, |series| series.owner);
+        self.series.extend(absent);
         self.series.truncate(SERIES_MAX);
 
         for series in &mut self.series {
@@ -229,6 +239,23 @@ impl Record {
 
         self.series.retain(|series| series.is_present || !series.is_empty());
     }
+}
+
+/// Returns the applications in `pools`, each with the owner of its series. If several keys use one name, that is the key
+/// with the fewest backends. Otherwise a key could get another site's series dropped by copying its name.
+fn app_owners(pools: &Pools) -> BTreeMap<&AppName, Owner> {
+    let sizes: Shares = pools.endpoints.values().map(|endpoint| (endpoint.owner, 1)).collect();
+    let offered = pools.endpoints.iter().map(|((app, _), endpoint)| (app, endpoint.owner));
+    let routed = pools.routes.iter().map(|route| (&route.pool.app, route.pool.owner));
+
+    let mut owners = BTreeMap::new();
+    for (app, owner) in offered.chain(routed) {
+        let chosen: &mut Owner = owners.entry(app).or_insert(owner);
+        if (sizes.of_key(owner.key), owner) < (sizes.of_key(chosen.key), *chosen) {
+            *chosen = owner;
+        }
+    }
+    owners
 }
 
 /// Returns the time that lies `period` before `time`.

@@ -22,6 +22,7 @@ use scrimp_model::backend::{BOUNDS_MICROS, ResponseCounts};
 use scrimp_model::member::{MemberState, Reach, Role};
 use scrimp_model::name::AppName;
 use scrimp_model::pool::Pools;
+use scrimp_model::share::{KeyOwner, keep_fairly};
 use scrimp_model::tunnel::is_internal;
 use scrimp_report::{
     CacheResult, CertificateReport, CertificateState, Counter, GenerateCounters, GossipCounters, ProxyCounters,
@@ -441,10 +442,13 @@ fn backend_errors(apps: &AppsView) -> [Family; 2] {
 
     // Deduplicate by labels, because a backend with several routes appears in several entries of `apps`.
     let mut counted: BTreeMap<Labels, &BackendView> = BTreeMap::new();
-    for (app, backend) in backends.filter(|(_, backend)| backend.recent_errors.is_some()).take(BACKENDS_MAX) {
+    for (app, backend) in backends.filter(|(_, backend)| backend.recent_errors.is_some()) {
         let labels = [("app", &app.name), ("node", &backend.node), ("address", &backend.address)];
         counted.insert(labels.map(|(name, value)| (name, value.clone())).into(), backend);
     }
+
+    let mut counted = Vec::from_iter(counted);
+    keep_fairly(&mut counted, BACKENDS_MAX, |(_, backend)| KeyOwner::named(&backend.node).into());
 
     let errors = counted.iter().map(|(labels, backend)| (labels.clone(), backend.errors)).collect();
     let ejected = counted.iter().map(|(labels, backend)| (labels.clone(), flag(backend.is_ejected)));

@@ -344,6 +344,7 @@ fn set_refused(board: &Board, roster: &Roster, pools: &Pools) {
         Kind::new("refused-offer", Alerting::Shared("offer of application")).logged_after(Duration::from_secs(2));
 
     let name = show::node_names(roster, pools);
+    let key = show::key_owners(roster);
     let problem = |Refused { node, app, reason, remedy }: &Refused| {
         let subject = format!("{app} of {}", name(*node));
         let needs_upgrade = *remedy == scrimp_model::pool::UPGRADE_HINT;
@@ -355,6 +356,7 @@ fn set_refused(board: &Board, roster: &Roster, pools: &Pools) {
             .with_remedy(*remedy)
             .alerts_as(app)
             .awaits(machine.map(Awaited::Backend))
+            .owned_by(key(*node).site(app))
             .with_impact(Impact::Offer(*node, feedback))
     };
 
@@ -382,6 +384,7 @@ fn set_unreachable(board: &Board, pools: &Pools) {
 
         Problem::new(format_args!("{app} of {node_name} at {address}"), backend)
             .logged_again_with(backend.reason())
+            .owned_by(backend.owner)
             .quoted(sites.iter().any(is_quoted_by))
             .with_impact(Impact::Offer(*node, feedback))
     };
@@ -494,6 +497,7 @@ fn failing(pools: &Pools, sites: &[sites::Site<'_>], now: Instant) -> Vec<Proble
         Problem::new(&subject, format!("{subject} has failed all requests of the last minute"))
             .alerts_as(&site)
             .awaits(Awaited::Response(site.into()))
+            .owned_by(endpoint.owner)
             .quoted(is_reported_by_judge(pools, key, &endpoint.node_name))
             .with_remedy("check that the application speaks the protocol of its [[app]], and read this balancer's log")
     });
@@ -523,7 +527,7 @@ fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec
                 );
                 let remedy =
                     "add [[lb.certificate]] with chain and key, then run `scrimp reload`, or offer it with listen=80";
-                Some(Problem::new(app, text).with_remedy(remedy))
+                Some(Problem::new(app, text).with_remedy(remedy).owned_by(route.pool.owner))
             }
             Some(domain) if !is_covered(&certificates, domain) => {
                 let text = format!(
@@ -535,7 +539,7 @@ fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec
                         "add [[lb.certificate]] for it, or use automatic HTTPS with [lb.dns], then run `scrimp reload`"
                     }
                 };
-                Some(Problem::new(domain, text).with_remedy(remedy))
+                Some(Problem::new(domain, text).with_remedy(remedy).owned_by(route.pool.owner))
             }
             _ => None,
         }

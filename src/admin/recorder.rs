@@ -8,6 +8,7 @@ use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use scrimp_model::share::KeyOwner;
 use scrimp_model::wire;
 use scrimp_report::CacheResult;
 use scrimp_report::events::{EventView, EventsView};
@@ -62,9 +63,11 @@ impl Recorder {
 
         if let Some(Saved { history, mut events, failed_requests, .. }) = recorder.read() {
             if let Some(counters) = &recorder.sources.proxy_counters {
-                // The state file does not store the client addresses of failed requests, so use a placeholder.
+                // The state file does not store the client addresses and keys of failed requests. Use a placeholder
+                // for the address, and the backend's name for the key.
                 for request in failed_requests {
-                    counters.failed_requests.add(Ipv4Addr::UNSPECIFIED.into(), request);
+                    let key = request.backend.as_ref().map(|node| KeyOwner::named(node.as_str())).unwrap_or_default();
+                    counters.failed_requests.add(key.site(&request.app), Ipv4Addr::UNSPECIFIED.into(), request);
                 }
             }
 

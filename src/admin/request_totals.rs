@@ -12,12 +12,13 @@ use std::sync::atomic::Ordering;
 use scrimp_model::backend::{Load, ResponseCounts};
 use scrimp_model::name::AppName;
 use scrimp_model::pool::Pools;
+use scrimp_model::share::AppTable;
 
 /// Maximum number of applications that get their own label in the Prometheus metrics. Further applications share the
 /// label [`OTHER`].
 const LABELS_MAX: usize = 1000;
 
-/// The label that all applications beyond the first [`LABELS_MAX`] share.
+/// The label that all applications without a label of their own share.
 const OTHER: &str = "other";
 
 /// The request counters of one application, summed over its backends.
@@ -45,9 +46,11 @@ pub(super) struct RequestTotals {
     live: HashMap<(AppName, SocketAddr), Arc<Load>>,
     /// The counters of removed backends that still have open requests or connections.
     leaving: Vec<(AppName, Arc<Load>)>,
-    /// The sums over the removed backends without open requests, by label. It has an entry for every label that was
-    /// ever assigned.
-    removed: BTreeMap<String, Total>,
+    /// The applications that have a label of their own, each with the sum over its removed backends without open
+    /// requests.
+    labelled: AppTable<Total, LABELS_MAX>,
+    /// The sum over the removed backends of the label [`OTHER`]. `None` until there is such a backend.
+    other: Option<Total>,
 }
 
 impl RequestTotals {
@@ -62,13 +65,11 @@ impl RequestTotals {
             }
         }
 
-        // Assign labels to new applications while there is room. Sorting makes the choice deterministic.
-        let mut apps: Vec<&AppName> = self.live.keys().map(|(app, _)| app).collect();
+        // Assign labels to new applications. Sorting makes the choice deterministic.
+        let mut apps: Vec<_> = pools.endpoints.iter().map(|((app, _), endpoint)| (app, endpoint.owner)).collect();
         apps.sort_unstable();
-        for app in apps {
-            if self.removed.len() < LABELS_MAX && !self.removed.contains_key(app.as_str()) {
-                self.removed.insert(app.to_string(), Total::default());
-            }
+        for (app, owner) in apps {
+            self.labelled.admit(owner, app);
         }
 
         self.sum_up_idle();
@@ -78,7 +79,9 @@ impl RequestTotals {
     pub(super) fn totals(&mut self) -> BTreeMap<String, Total> {
         self.sum_up_idle();
 
-        let mut totals = self.removed.clone();
+        let mut totals: BTreeMap<_, _> = self.labelled.iter().map(|(app, total)| (app.to_string(), *total)).collect();
+        totals.extend(self.other.map(|total| (OTHER.to_owned(), total)));
+
         let live = self.live.iter().map(|((app, _), load)| (app, load));
         for (app, load) in live.chain(self.leaving.iter().map(|(app, load)| (app, load))) {
             totals.entry(self.label(app).to_owned()).or_default().add(load);
@@ -86,7 +89,7 @@ impl RequestTotals {
         totals
     }
 
-    /// Moves the counters of removed backends without open requests from `leaving` to the sums in `removed`.
+    /// Moves the counters of removed backends without open requests from `leaving` to the sums of their labels.
     fn sum_up_idle(&mut self) {
         let (busy, idle) = std::mem::take(&mut self.leaving)
             .into_iter()
@@ -94,15 +97,17 @@ impl RequestTotals {
         self.leaving = busy;
 
         for (app, load) in idle {
-            let label = self.label(&app).to_owned();
-            self.removed.entry(label).or_default().add(&load);
+            match self.labelled.get_mut(&app) {
+                Some(total) if app.as_str() != OTHER => total.add(&load),
+                _ => self.other.get_or_insert_default().add(&load),
+            }
         }
     }
 
     /// Returns the label for an application.
     pub(super) fn label<'a>(&self, app: &'a AppName) -> &'a str {
         // An application that is really named `other` shares its label with the applications beyond [`LABELS_MAX`].
-        if self.removed.contains_key(app.as_str()) { app.as_str() } else { OTHER }
+        if self.labelled.contains(app) { app.as_str() } else { OTHER }
     }
 }
 
@@ -111,6 +116,7 @@ mod tests {
     use std::time::Instant;
 
     use scrimp_model::pool::Endpoint;
+    use scrimp_model::share::KeyOwner;
 
     use super::*;
 
@@ -165,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn number_of_labels_is_limited() {
+    fn labels_are_limited_and_shared_between_keys() {
         let names: Vec<String> = (0..LABELS_MAX + 50).map(|i| format!("app-{i:05}")).collect();
         let one = load(1, 0, 0);
         let all: Vec<_> = names.iter().map(|name| (name.as_str(), 1, &one)).collect();
@@ -178,5 +184,12 @@ mod tests {
 
         totals.update(&pools(&all[40..]));
         assert_eq!(totals.totals(), by_label);
+
+        // The application of another key still gets a label.
+        let mut with_shop = pools(&[("shop", 1, &one)]);
+        with_shop.endpoints.values_mut().for_each(|endpoint| endpoint.owner = KeyOwner::named("shop").into());
+        totals.update(&with_shop);
+        let by_label = totals.totals();
+        assert_eq!((by_label.len(), by_label["shop"].requests), (LABELS_MAX + 1, 1));
     }
 }

@@ -14,6 +14,7 @@ use scrimp_model::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
 use scrimp_model::outlier::Severity;
 use scrimp_model::pass::Origin;
 use scrimp_model::pool::{AutoHttps, Endpoint, Path, Pool, Pools, Refused, Route, Unreachable};
+use scrimp_model::share::{KeyOwner, keep_fairly};
 use scrimp_model::tunnel::{INTERNAL_LISTEN, LocalAddress};
 use scrimp_report::{
     AppCounters, Availability, CertificateReport, ConfigReport, GenerateReport, JoinReport, KeyReport, LocalAppReport,
@@ -638,6 +639,12 @@ pub(super) fn node_names<'a>(roster: &'a Roster, pools: &'a Pools) -> impl Fn(No
     move |id| names.get(&id).map_or_else(|| id.to_string(), |member| member_name(member))
 }
 
+/// Returns a function that gives the key whose share a member uses.
+pub(crate) fn key_owners(roster: &Roster) -> impl Fn(NodeId) -> KeyOwner + use<> {
+    let keys: HashMap<_, _> = roster.members.iter().map(|member| (member.id, KeyOwner::of(member))).collect();
+    move |id| keys.get(&id).copied().unwrap_or_default()
+}
+
 fn refused(roster: &Roster, pools: &Pools) -> Vec<RefusedView> {
     let name = node_names(roster, pools);
     let view = |refused: &Refused| RefusedView {
@@ -646,7 +653,11 @@ fn refused(roster: &Roster, pools: &Pools) -> Vec<RefusedView> {
         reason: refused.reason.clone(),
         remedy: refused.remedy.to_owned(),
     };
-    pools.refused.iter().take(REFUSED_MAX).map(view).collect()
+
+    let key = key_owners(roster);
+    let mut shown = Vec::from_iter(&pools.refused);
+    keep_fairly(&mut shown, REFUSED_MAX, |refused| key(refused.node).site(&refused.app));
+    shown.into_iter().map(view).collect()
 }
 
 /// Returns the routes whose pool satisfies `matches`. Each pair of application and port appears once.

@@ -763,6 +763,7 @@ impl Pools {
                     is_tunnelled: endpoint.tunnel.is_some(),
                     node: endpoint.node,
                     node_name: endpoint.node_name.clone(),
+                    owner: endpoint.owner,
                     failure,
                     from,
                 })

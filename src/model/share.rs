@@ -6,6 +6,7 @@
 //! nothing, however many sites the other key invents. If it has five sites, each keeps at least 10 MiB.
 //!
 //! - [`Shares`] counts the use of a table that changes entry by entry, and tells which owner must lose one.
+//! - [`AppTable`] has one value for each of a limited number of applications.
 //! - [`keep_fairly`] shortens a list that is computed as a whole.
 //!
 //! A resource that is spent before the site is known, such as a connection, is shared between client addresses
@@ -206,6 +207,48 @@ impl<U: Copy + Ord> Ranking<U> {
             self.ranks.insert(user, rank);
             self.order.insert((rank, user));
         }
+    }
+}
+
+/// One value for each of at most `LIMIT` application names. A value stays after its application is gone, until another
+/// key needs the room.
+#[derive(Debug, Default)]
+pub struct AppTable<T, const LIMIT: usize> {
+    entries: BTreeMap<AppName, (Owner, T)>,
+    shares: Shares,
+}
+
+impl<T: Default, const LIMIT: usize> AppTable<T, LIMIT> {
+    /// Returns the value of `app`, and adds the default if it has none. In a full table, the largest key loses its oldest
+    /// entry. Returns `None` if `owner` already has its share.
+    pub fn admit(&mut self, owner: Owner, app: &AppName) -> Option<&mut T> {
+        if !self.entries.contains_key(app) {
+            if self.entries.len() >= LIMIT {
+                let donor = self.shares.donor_for(owner)?;
+                self.entries.extract_if(.., |_, (other, _)| *other == donor).next()?;
+                self.shares.subtract(donor, 1);
+            }
+
+            self.entries.insert(app.clone(), (owner, T::default()));
+            self.shares.add(owner, 1);
+        }
+        self.get_mut(app)
+    }
+
+    /// Returns the value of `app`, or `None` if it has none.
+    pub fn get_mut(&mut self, app: &AppName) -> Option<&mut T> {
+        self.entries.get_mut(app).map(|(_, value)| value)
+    }
+
+    /// Whether `app` has a value.
+    #[must_use]
+    pub fn contains(&self, app: &AppName) -> bool {
+        self.entries.contains_key(app)
+    }
+
+    /// Returns all values, sorted by name.
+    pub fn iter(&self) -> impl Iterator<Item = (&AppName, &T)> {
+        self.entries.iter().map(|(app, (_, value))| (app, value))
     }
 }
 

@@ -11,7 +11,6 @@ use std::task::Poll;
 
 use scrimp_model::app::Clients;
 use scrimp_model::backend::Backend;
-use scrimp_model::name::AppName;
 use scrimp_model::pool::Pool;
 
 use crate::io::notify::{LocalNotify, Notified};
@@ -33,14 +32,14 @@ impl Worker {
     /// line, for example "TCP port 5432".
     #[inline]
     pub(crate) fn admits(&self, pool: &Pool, client: IpAddr, context: impl fmt::Display) -> bool {
-        pool.settings.root.clients.as_ref().is_none_or(|clients| self.list_admits(&pool.app, clients, client, context))
+        pool.settings.root.clients.as_ref().is_none_or(|clients| self.list_admits(pool, clients, client, context))
     }
 
     /// Whether `clients`, the allowlist of an application or of one of its rules, admits a client. A rejection is
     /// counted and logged like in [`Worker::admits`].
     pub(crate) fn list_admits(
         &self,
-        app: &AppName,
+        pool: &Pool,
         clients: &Clients,
         client: IpAddr,
         context: impl fmt::Display,
@@ -51,7 +50,8 @@ impl Worker {
 
         let client = client.to_canonical();
         self.shared.counters.forbidden.inc();
-        self.shared.failures.record(app, || {
+        let app = &pool.app;
+        self.shared.failures.record(pool.owner, app, || {
             format!(
                 "{context} for {client}: refused by the setting `clients` of {app} ({:.200}): to serve this client, add its \
                  address there, or set clients = \"any\"",
@@ -84,7 +84,7 @@ impl Worker {
         let client = client.to_canonical();
         self.shared.counters.forbidden.inc();
         let line = || format!("connection for {client}: closed, because the setting `clients` of {app} has changed");
-        self.shared.failures.record(app, line);
+        self.shared.failures.record(backend.owner, app, line);
         true
     }
 

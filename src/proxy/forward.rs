@@ -345,7 +345,7 @@ impl Drop for PanicLog<'_> {
         if std::thread::panicking()
             && let Some(pool) = route::current_pool(self.client, self.request)
         {
-            self.client.log_failure(self.request, &pool.app, "the proxy panicked: this is a bug in scrimp");
+            self.client.log_failure(self.request, pool.owner, &pool.app, "the proxy panicked: this is a bug in scrimp");
         }
     }
 }

@@ -297,21 +297,20 @@ fn record_no_backend(worker: &Worker, pool: &Pool, peer: SocketAddr, port: Port,
 /// Logs why the application of `pool` could not serve the client at `peer`.
 fn log_failure(worker: &Worker, pool: &Pool, peer: SocketAddr, port: Port, reason: &dyn fmt::Display) {
     let client = peer.ip().to_canonical();
-    worker.shared.failures.record(&pool.app, || format!("TCP port {port} for {client}: {reason}"));
+    worker.shared.failures.record(pool.owner, &pool.app, || format!("TCP port {port} for {client}: {reason}"));
 }
 
 /// Logs that no application on `port` matches the client. `name` is the client's SNI.
 fn log_unserved(worker: &Worker, peer: SocketAddr, port: Port, name: Option<&Hostname>) {
-    let app = worker.with_pools(|pools| match pools.tcp_port_routes(port) {
-        Some(PortRoutes::Tcp(routes)) => {
-            Some(routes.exact.values().chain(routes.wildcard.values()).next()?.app.clone())
-        }
+    let pool = worker.with_pools(|pools| match pools.tcp_port_routes(port) {
+        Some(PortRoutes::Tcp(routes)) => routes.exact.values().chain(routes.wildcard.values()).next().cloned(),
         _ => None,
     });
     // Log nothing if the port has no application left: it is about to close.
-    let Some(app) = app else { return };
+    let Some(pool) = pool else { return };
 
-    worker.shared.failures.record(&app, || {
+    let app = &pool.app;
+    worker.shared.failures.record(pool.owner, app, || {
         let client = peer.ip().to_canonical();
         let reason = match name {
             Some(name) => format!("no application has the domain {name}"),

@@ -220,11 +220,11 @@ impl ReadBatch<'_> {
         self.count(|counters| &counters.udp_no_backend);
 
         // Skip the log message if the listen port has no pool of backends, which means that the port is being closed.
-        let Some(Pool { app, .. }) = self.pool.as_deref() else { return };
+        let Some(Pool { app, owner, .. }) = self.pool.as_deref() else { return };
         let port = self.listener.bound.port();
         let client = client.ip().to_canonical();
         let line = || format!("UDP port {port} for {client}: {app} has no backend that can be reached");
-        self.worker.shared.failures.record(app, line);
+        self.worker.shared.failures.record(*owner, app, line);
     }
 
     /// Forwards one datagram of a client.

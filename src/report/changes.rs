@@ -10,6 +10,7 @@ use std::hash::Hash;
 use std::time::{Duration, Instant, SystemTime};
 
 use scrimp_model::name::NodeName;
+use scrimp_model::share::{Owner, keep_fairly};
 use tracing::{info, warn};
 
 use crate::events::EventLog;
@@ -29,7 +30,7 @@ const LINES_AT_ONCE: usize = 20;
 const SETTLE: Duration = Duration::from_millis(500);
 
 /// A line for the log.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line {
     /// Whether this is a warning.
     pub is_bad: bool,
@@ -37,31 +38,40 @@ pub struct Line {
     pub text: String,
     /// The name of the member that the line is about.
     pub node: Option<String>,
+    /// The share of the log and of the events that the line counts against.
+    pub owner: Owner,
 }
 
 impl Line {
     /// Returns a line for the level `info`.
     pub fn good(text: String) -> Self {
-        Self { is_bad: false, text, node: None }
+        Self { is_bad: false, text, node: None, owner: Owner::default() }
     }
 
     /// Returns a warning.
     pub fn bad(text: String) -> Self {
-        Self { is_bad: true, text, node: None }
+        Self { is_bad: true, text, node: None, owner: Owner::default() }
     }
 
     /// Sets the member that the line is about.
     pub fn about(self, node: &NodeName) -> Self {
         Self { node: Some(node.to_string()), ..self }
     }
+
+    /// Counts the line against the share of `owner`, instead of that of this node.
+    pub fn owned_by(self, owner: Owner) -> Self {
+        Self { owner, ..self }
+    }
 }
 
 /// Logs lines, and adds them to the events that the admin API shows. After 20 lines, one more line only counts the
 /// rest.
-pub fn log(lines: Vec<Line>, events: &EventLog) {
+pub fn log(mut lines: Vec<Line>, events: &EventLog) {
     let more = lines.len().saturating_sub(LINES_AT_ONCE);
-    for Line { is_bad, text, node } in lines.into_iter().take(LINES_AT_ONCE) {
-        events.add(SystemTime::now(), is_bad, node.as_deref(), &text);
+    keep_fairly(&mut lines, LINES_AT_ONCE, |line| line.owner);
+
+    for Line { is_bad, text, node, owner } in lines {
+        events.add_for(owner, SystemTime::now(), is_bad, node.as_deref(), &text);
         if is_bad { warn!("{text}") } else { info!("{text}") }
     }
 

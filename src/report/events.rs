@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use scrimp_model::deploy::DeployOutcome;
 use scrimp_model::name::AppName;
+use scrimp_model::share::{KeyOwner, Owner, Shares};
 use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +49,7 @@ pub struct DeployView {
 /// How long events are kept.
 const KEPT: Duration = Duration::from_secs(24 * 3600);
 
-/// Maximum size of all events. Older ones are dropped.
+/// Maximum size of all events. Beyond it, the owner with the most bytes loses its oldest event.
 const BYTES_MAX: usize = 32 * 1024;
 
 /// Maximum length of an event's text. Longer ones are truncated.
@@ -63,7 +64,8 @@ struct Events {
     kept: VecDeque<Event>,
     /// The number of the last event.
     count: u64,
-    bytes: usize,
+    /// The bytes of each owner's events.
+    bytes: Shares,
     /// The time of the newest event that was dropped because of [`BYTES_MAX`].
     dropped: Option<SystemTime>,
     /// The time from which the events restored from an earlier process are complete.
@@ -73,6 +75,7 @@ struct Events {
 #[derive(Debug)]
 struct Event {
     number: u64,
+    owner: Owner,
     at: SystemTime,
     is_bad: bool,
     node: Option<Box<str>>,
@@ -91,6 +94,7 @@ impl From<EventView> for Event {
     fn from(EventView { number, at, bad, node, text, deploy }: EventView) -> Self {
         Self {
             number,
+            owner: owner_of(node.as_deref()),
             at: at.get(),
             is_bad: bad,
             node: node.as_deref().map(cut),
@@ -100,6 +104,11 @@ impl From<EventView> for Event {
     }
 }
 
+/// Returns the owner of an event about the member `node`, or about this node itself for `None`.
+fn owner_of(node: Option<&str>) -> Owner {
+    node.map_or(KeyOwner::BALANCER, KeyOwner::named).into()
+}
+
 fn cut(text: &str) -> Box<str> {
     text.get(..text.floor_char_boundary(TEXT_BYTES_MAX)).unwrap_or(text).into()
 }
@@ -107,17 +116,26 @@ fn cut(text: &str) -> Box<str> {
 impl EventLog {
     /// Adds an event. `node` is the name of the member that it is about.
     pub fn add(&self, at: SystemTime, is_bad: bool, node: Option<&str>, text: &str) {
-        self.push(at, is_bad, node, text, None);
+        self.add_for(owner_of(node), at, is_bad, node, text);
+    }
+
+    /// Like [`EventLog::add`], but the event counts against the share of `owner`.
+    pub fn add_for(&self, owner: Owner, at: SystemTime, is_bad: bool, node: Option<&str>, text: &str) {
+        let event = Event { number: 0, owner, at, is_bad, node: node.map(Into::into), text: cut(text), deploy: None };
+        self.0.lock().push(event);
     }
 
     /// Adds the event for a finished deploy on the member `node`.
     pub fn add_deploy(&self, at: SystemTime, node: &str, text: &str, deploy: DeployView) {
-        self.push(at, deploy.outcome != DeployOutcome::Succeeded, Some(node), text, Some(Box::new(deploy)));
-    }
-
-    fn push(&self, at: SystemTime, is_bad: bool, node: Option<&str>, text: &str, deploy: Option<Box<DeployView>>) {
-        let event = Event { number: 0, at, is_bad, node: node.map(Into::into), text: cut(text), deploy };
-        self.0.lock().push(event);
+        self.0.lock().push(Event {
+            number: 0,
+            owner: KeyOwner::named(node).site(&deploy.app),
+            at,
+            is_bad: deploy.outcome != DeployOutcome::Succeeded,
+            node: Some(node.into()),
+            text: cut(text),
+            deploy: Some(Box::new(deploy)),
+        });
     }
 
     /// Inserts the events of an earlier process before those of this process, which are renumbered to follow them.
@@ -125,16 +143,17 @@ impl EventLog {
     /// members and routes.
     pub fn restore(&self, saved: EventsView, is_upgrade: bool) {
         let mut events = self.0.lock();
-        let first = saved.events.first().and_then(|event| u32::try_from(event.number).ok()).unwrap_or(0);
-        let empty = Events {
-            count: first.saturating_sub(1).into(),
-            restored_since: Some(saved.since.get()),
-            ..Events::default()
-        };
+        let empty = Events { restored_since: Some(saved.since.get()), ..Events::default() };
         let own = std::mem::replace(&mut *events, empty).kept;
 
-        let own = own.into_iter().filter(|event| event.is_bad || !is_upgrade);
-        for event in saved.events.into_iter().map(Event::from).chain(own) {
+        // Keep the saved numbers, which have gaps where events were dropped. Ignore a number that is absurdly large.
+        for event in saved.events {
+            let number = u32::try_from(event.number).unwrap_or(0);
+            events.count = events.count.max(number.saturating_sub(1).into());
+            events.push(event.into());
+        }
+
+        for event in own.into_iter().filter(|event| event.is_bad || !is_upgrade) {
             events.push(event);
         }
     }
@@ -168,23 +187,28 @@ impl Events {
     fn push(&mut self, event: Event) {
         let at = event.at;
         self.count += 1;
-        self.bytes += event.bytes();
+        self.bytes.add(event.owner, event.bytes());
         self.kept.push_back(Event { number: self.count, ..event });
         self.drop_old(at);
     }
 
+    /// Drops the events that are older than a day, and then those beyond [`BYTES_MAX`].
     fn drop_old(&mut self, now: SystemTime) {
-        while let Some(first) = self.kept.front() {
-            let is_full = self.bytes > BYTES_MAX;
-            if !is_full && now.duration_since(first.at).unwrap_or_default() < KEPT {
-                return;
-            }
+        while self.kept.front().is_some_and(|first| now.duration_since(first.at).unwrap_or_default() >= KEPT) {
+            self.remove(0);
+        }
 
-            if is_full {
-                self.dropped = Some(first.at);
-            }
-            self.bytes -= first.bytes();
-            self.kept.pop_front();
+        while self.bytes.total() > BYTES_MAX {
+            let largest = self.bytes.largest();
+            let Some(oldest) = self.kept.iter().position(|event| Some(event.owner) == largest) else { return };
+            self.dropped = self.dropped.max(Some(self.kept[oldest].at));
+            self.remove(oldest);
+        }
+    }
+
+    fn remove(&mut self, index: usize) {
+        if let Some(event) = self.kept.remove(index) {
+            self.bytes.subtract(event.owner, event.bytes());
         }
     }
 }
@@ -254,5 +278,22 @@ mod tests {
         let bytes: usize = view.events.iter().map(|event| event.text.len()).sum();
         assert!((BYTES_MAX / 2..BYTES_MAX).contains(&bytes), "{bytes}");
         assert!(view.since > (start + HOUR).into(), "the first line must tell which period is complete");
+    }
+
+    #[test]
+    fn flood_of_one_member_drops_no_event_of_another() {
+        let log = EventLog::default();
+        let now = SystemTime::UNIX_EPOCH + 1000 * HOUR;
+        log.add(now, true, Some("shop"), "shop is down");
+        for _ in 0..1000 {
+            log.add(now, false, Some("flood"), "flood is ready");
+        }
+
+        let saved = log.view(0, now, now);
+        assert!(saved.events.len() < 1000 && saved.events[0].text == "shop is down");
+
+        let next = EventLog::default();
+        next.restore(saved.clone(), true);
+        assert_eq!(next.view(0, now, now), saved);
     }
 }

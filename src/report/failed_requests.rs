@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use parking_lot::Mutex;
 use scrimp_model::backend::ClientBucket;
 use scrimp_model::name::{AppName, NodeName};
+use scrimp_model::share::{Owner, Shares};
 use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
 
@@ -60,8 +61,8 @@ pub struct FailedRequest {
     pub id: String,
 }
 
-/// The last 100 failed requests. When the list is full, the application with the most entries loses one, taken from its
-/// client with the most entries. So neither one application nor one client can evict all others.
+/// The last 100 failed requests. When the list is full, the owner with the most entries loses one, taken from its
+/// client with the most entries. So no key, site or client can evict all others.
 #[derive(Debug, Default)]
 pub struct FailedRequests(Mutex<Table>);
 
@@ -70,19 +71,21 @@ type OfClient = VecDeque<(u64, FailedRequest)>;
 
 #[derive(Debug, Default)]
 struct Table {
-    apps: BTreeMap<AppName, BTreeMap<ClientBucket, OfClient>>,
+    owners: BTreeMap<Owner, BTreeMap<ClientBucket, OfClient>>,
+    shares: Shares,
     /// The number of requests that were ever added.
     added: u64,
 }
 
 impl FailedRequests {
-    /// Adds a request of `client`.
-    pub fn add(&self, client: IpAddr, request: FailedRequest) {
+    /// Adds a request of `client` for a site of `owner`.
+    pub fn add(&self, owner: Owner, client: IpAddr, request: FailedRequest) {
         let mut table = self.0.lock();
         table.added += 1;
         let number = table.added;
 
-        let clients = table.apps.entry(request.app.clone()).or_default();
+        table.shares.add(owner, 1);
+        let clients = table.owners.entry(owner).or_default();
         clients.entry(ClientBucket::of(client)).or_default().push_back((number, request));
 
         if number > KEPT as u64 {
@@ -93,28 +96,29 @@ impl FailedRequests {
     /// Returns the requests, the oldest first.
     #[must_use]
     pub fn list(&self) -> Vec<FailedRequest> {
-        let mut numbered: Vec<_> = self.0.lock().apps.values().flat_map(BTreeMap::values).flatten().cloned().collect();
+        let mut numbered: Vec<_> =
+            self.0.lock().owners.values().flat_map(BTreeMap::values).flatten().cloned().collect();
         numbered.sort_by_key(|(number, _)| *number);
         numbered.into_iter().map(|(_, request)| request).collect()
     }
 }
 
 impl Table {
-    /// Evicts one request: the oldest one of the client with the most requests, within the application with the most
-    /// requests. In a tie, the client or application with the oldest request is chosen.
+    /// Evicts one request of the largest owner: the oldest one of its client with the most requests. In a tie, the
+    /// client with the oldest request is chosen.
     fn make_room(&mut self) {
+        let Some(owner) = self.shares.largest() else { return };
+        let Some(clients) = self.owners.get_mut(&owner) else { return };
+
         let oldest = |requests: &OfClient| Reverse(requests.front().map(|(number, _)| *number));
-        let largest_app = self.apps.values_mut().max_by_key(|clients| {
-            (clients.values().map(VecDeque::len).sum::<usize>(), clients.values().map(oldest).max())
-        });
-        let Some(clients) = largest_app else { return };
         let Some(requests) = clients.values_mut().max_by_key(|requests| (requests.len(), oldest(requests))) else {
             return;
         };
         requests.pop_front();
+        self.shares.subtract(owner, 1);
 
         clients.retain(|_, requests| !requests.is_empty());
-        self.apps.retain(|_, clients| !clients.is_empty());
+        self.owners.retain(|_, clients| !clients.is_empty());
     }
 }
 
@@ -122,8 +126,11 @@ impl Table {
 mod tests {
     use std::time::SystemTime;
 
+    use scrimp_model::share::KeyOwner;
+
     use super::*;
 
+    /// Adds a request for `app`. The first word of that name stands for its key.
     fn add(all: &FailedRequests, app: &str, client: u8, id: &str) {
         let [method, host, path, id] = ["GET", "a.example", "/", id].map(str::to_owned);
         let request = FailedRequest {
@@ -138,18 +145,19 @@ mod tests {
             outcome: RequestOutcome::Failed,
             id,
         };
-        all.add([10, 0, 0, client].into(), request);
+        let key = KeyOwner::named(app.split('-').next().unwrap());
+        all.add(key.site(&request.app), [10, 0, 0, client].into(), request);
     }
 
     #[test]
-    fn neither_a_client_nor_an_application_pushes_out_the_others() {
+    fn neither_a_client_nor_a_key_pushes_out_the_others() {
         let all = FailedRequests::default();
         add(&all, "shop", 1, "customer");
         for _ in 0..1000 {
             add(&all, "shop", 2, "crawler");
         }
         for number in 0..1000 {
-            add(&all, "blog", (number % 250) as u8, &number.to_string());
+            add(&all, &format!("blog-{number}"), (number % 250) as u8, &number.to_string());
         }
 
         let ids: Vec<String> = all.list().into_iter().map(|request| request.id).collect();

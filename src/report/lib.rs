@@ -36,6 +36,7 @@ use scrimp_model::name::{AppName, NodeName, Port, Release};
 use scrimp_model::pass::Pass;
 use scrimp_model::pool::PrimaryChoice;
 use scrimp_model::rollout::Surroundings;
+use scrimp_model::share::{AppTable, Owner};
 use scrimp_model::tunnel::Location;
 use scrimp_model::wire;
 use scrimp_sys::time::Time;
@@ -90,25 +91,22 @@ impl Gauge {
 /// Maximum number of applications in [`AppCounters`].
 const APPS_MAX: usize = 1000;
 
-/// Counts rare events by application. Only the first 1000 applications are counted, which bounds the memory.
+/// Counts rare events by application. At most 1000 applications are counted, which bounds the memory.
 #[derive(Debug, Default)]
-pub struct AppCounters(Mutex<BTreeMap<AppName, u64>>);
+pub struct AppCounters(Mutex<AppTable<u64, APPS_MAX>>);
 
 impl AppCounters {
     /// Adds one for this application.
-    pub fn inc(&self, app: &AppName) {
-        let mut counts = self.0.lock();
-        if let Some(count) = counts.get_mut(app) {
+    pub fn inc(&self, owner: Owner, app: &AppName) {
+        if let Some(count) = self.0.lock().admit(owner, app) {
             *count += 1;
-        } else if counts.len() < APPS_MAX {
-            counts.insert(app.clone(), 1);
         }
     }
 
     /// Returns all counts.
     #[must_use]
     pub fn get(&self) -> BTreeMap<AppName, u64> {
-        self.0.lock().clone()
+        self.0.lock().iter().map(|(app, count)| (app.clone(), *count)).collect()
     }
 }
 

@@ -27,6 +27,7 @@ use scrimp_model::alert::Awaited;
 use scrimp_model::app::Transport;
 use scrimp_model::member::NodeId;
 use scrimp_model::name::{NodeName, Port};
+use scrimp_model::share::{Owner, keep_fairly};
 use scrimp_sys::time::Time;
 use scrimp_sys::watch::SendIfNew as _;
 use serde::{Deserialize, Serialize};
@@ -133,6 +134,8 @@ pub struct Problem {
     awaited: Option<Awaited>,
     /// Whether another problem quotes this one as its cause. See [`Problem::quoted`].
     is_quoted: bool,
+    /// See [`Problem::owned_by`].
+    owner: Owner,
 }
 
 impl Problem {
@@ -151,6 +154,7 @@ impl Problem {
             alert_name: None,
             awaited: None,
             is_quoted: false,
+            owner: Owner::default(),
         }
     }
 
@@ -186,6 +190,13 @@ impl Problem {
     #[must_use]
     pub fn quoted(self, is_quoted: bool) -> Self {
         Self { is_quoted, ..self }
+    }
+
+    /// Counts the problem against the share of `owner` in the status, the log and the alerts. Use it for each problem
+    /// that a backend can cause, so that it cannot hide the problems of other sites.
+    #[must_use]
+    pub fn owned_by(self, owner: Owner) -> Self {
+        Self { owner, ..self }
     }
 
     /// Records that another node has reported the problem.
@@ -285,7 +296,7 @@ pub struct Summary {
     /// One sentence for each problem in `details`. If a kind has more problems than are listed there, another sentence
     /// says how many more.
     pub sentences: Vec<String>,
-    /// The first 10 problems of each kind.
+    /// At most 10 problems of each kind.
     pub details: Vec<ProblemView>,
     /// The number of problems of each kind that was ever set.
     pub counts: BTreeMap<&'static str, usize>,
@@ -425,7 +436,9 @@ impl Board {
             let count = section.entries.iter().filter(is_shown).count() + section.left_out;
             summary.counts.insert(section.kind.name, count);
 
-            for Entry { problem, since, .. } in section.entries.iter().filter(is_shown).take(SHOWN_MAX) {
+            let mut shown: Vec<&Entry> = section.entries.iter().filter(is_shown).collect();
+            keep_fairly(&mut shown, SHOWN_MAX, |entry| entry.problem.owner);
+            for Entry { problem, since, .. } in shown {
                 summary.sentences.push(problem.to_string());
                 summary.details.push(ProblemView {
                     kind: section.kind.name.to_owned(),
@@ -456,11 +469,10 @@ impl Board {
     }
 }
 
-/// Drops problems with duplicate messages. Returns the first [`KEPT_MAX`] of the rest, and the number of further
+/// Drops problems with duplicate messages. Returns at most [`KEPT_MAX`] of the rest, and the number of further
 /// problems.
 fn distinct(problems: impl IntoIterator<Item = Problem>) -> (Vec<Problem>, usize) {
-    let mut problems = problems.into_iter().fuse();
-    let mut seen = HashSet::new();
+    let mut problems = problems.into_iter().peekable();
 
     // Also compare the id of the affected node: two nodes with the same name cause equal messages, and each must be
     // notified of its problem.
@@ -469,9 +481,18 @@ fn distinct(problems: impl IntoIterator<Item = Problem>) -> (Vec<Problem>, usize
         _ => None,
     };
 
-    let kept =
-        problems.by_ref().filter(|problem| seen.insert((problem.to_string(), node(problem)))).take(KEPT_MAX).collect();
-    (kept, problems.count())
+    // Read the problems in portions, so that the memory stays bounded however many there are.
+    let mut kept = Vec::new();
+    let mut left_out = 0;
+    while problems.peek().is_some() {
+        kept.extend(problems.by_ref().take(KEPT_MAX));
+        let mut seen = HashSet::new();
+        kept.retain(|problem| seen.insert((problem.to_string(), node(problem))));
+
+        left_out += kept.len().saturating_sub(KEPT_MAX);
+        keep_fairly(&mut kept, KEPT_MAX, |problem| problem.owner);
+    }
+    (kept, left_out)
 }
 
 /// Identifies a problem within its kind: its subject, and its index among the problems with that subject.
@@ -498,7 +519,7 @@ struct Section {
     /// Tracks which revision of each problem was logged last, and limits the rate of log lines.
     log: ChangeLog<Key, u64>,
     /// The pending log lines for resolved problems, each with the time at which the problem was resolved.
-    endings: HashMap<Key, (String, Instant)>,
+    endings: HashMap<Key, (Line, Instant)>,
     /// When [`Section::lines`] may have something to log.
     due: Option<Instant>,
 }
@@ -530,7 +551,8 @@ impl Section {
                 && let Some(line) = ending(&entry.problem)
             {
                 let seconds = now.saturating_duration_since(entry.began).as_secs();
-                self.endings.insert(key, (format!("{line}, after {seconds} s"), now));
+                let line = Line::good(format!("{line}, after {seconds} s")).owned_by(entry.problem.owner);
+                self.endings.insert(key, (line, now));
             }
         }
 
@@ -550,8 +572,8 @@ impl Section {
         let problems: HashMap<&Key, &Problem> = lasting.iter().map(|entry| (&entry.key, &entry.problem)).collect();
 
         let (lines, held_until) = self.log.update(revisions, now, |key, change| match change.now {
-            Some(_) => Some(Line::bad(problems.get(key)?.to_string())),
-            None => Some(Line::good(self.endings.get(key)?.0.clone())),
+            Some(_) => problems.get(key).map(|problem| Line::bad(problem.to_string()).owned_by(problem.owner)),
+            None => self.endings.get(key).map(|(line, _)| line.clone()),
         });
 
         // Keep the "resolved" log lines only while the log's rate limit may still delay them, which is for at most one
@@ -573,6 +595,8 @@ impl Section {
 
 #[cfg(test)]
 mod tests {
+    use scrimp_model::share::KeyOwner;
+
     use super::*;
     use crate::changes::{LINES_MAX, WINDOW};
 
@@ -761,5 +785,18 @@ mod tests {
             (&*problem.text, problem.remedy.as_deref()),
             ("the line x. What to do: run curl", Some("check the list"))
         );
+    }
+
+    #[test]
+    fn problems_of_one_key_hide_none_of_another() {
+        let board = Board::default();
+        let of_key =
+            |key: &str, subject: String| Problem::new(&subject, &*subject).owned_by(KeyOwner::named(key).into());
+        let flood = (0..3 * KEPT_MAX).map(|number| of_key("flood", format!("app-{number}")));
+        board.set(DISK, flood.chain([of_key("shop", "shop".to_owned())]));
+
+        let summary = board.summary();
+        assert_eq!((summary.counts["disk"], summary.details.len()), (3 * KEPT_MAX + 1, SHOWN_MAX));
+        assert!(summary.sentences.contains(&"shop".to_owned()) && logged(&board).contains(&"shop".to_owned()));
     }
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use scrimp_model::backend::ResponseTimes;
 use scrimp_model::name::NodeName;
+use scrimp_model::share::Owner;
 use serde::{Deserialize, Serialize};
 
 use super::Range;
@@ -30,6 +31,9 @@ pub(super) struct Series {
     /// Whether the application or backend was in the routing table when the traffic counters were last read.
     #[serde(skip)]
     pub(super) is_present: bool,
+    /// The share that the series counts against while it is present.
+    #[serde(skip)]
+    pub(super) owner: Owner,
     /// The address to show to users, if the address in `key` is only the local loopback address through which nginx or
     /// HAProxy reaches a tunnelled backend.
     #[serde(skip)]
@@ -60,8 +64,16 @@ struct Point {
 }
 
 impl Series {
-    pub(super) fn new(key: Key, node: Option<NodeName>) -> Self {
-        Self { key, node, is_present: true, behind_alias: None, tracks: Default::default(), minute: Steps::default() }
+    pub(super) fn new(key: Key, node: Option<NodeName>, owner: Owner) -> Self {
+        Self {
+            key,
+            node,
+            owner,
+            is_present: true,
+            behind_alias: None,
+            tracks: Default::default(),
+            minute: Steps::default(),
+        }
     }
 
     /// Whether this is the series of a whole application, and not of one backend.

@@ -9,6 +9,7 @@ use std::time::Instant;
 use scrimp_model::app::Protocol;
 use scrimp_model::backend::Load;
 use scrimp_model::pool::Endpoint;
+use scrimp_model::share::KeyOwner;
 
 use super::*;
 use crate::view::TrafficView;
@@ -32,11 +33,13 @@ impl Balancer {
         balancer
     }
 
+    /// Adds a backend. Nodes whose names differ only in a final number have the same key.
     fn add(&mut self, app: &str, node: &str, port: u16) -> Arc<Load> {
         let load = Arc::<Load>::default();
         let mut endpoint = Endpoint::healthy(Arc::clone(&load), Instant::now());
         endpoint.node_name = node.parse().unwrap();
         endpoint.protocol = Protocol::Http;
+        endpoint.owner = KeyOwner::named(node.trim_end_matches(char::is_numeric)).site(&app.parse().unwrap());
         self.pools.endpoints.insert((app.parse().unwrap(), SocketAddr::from(([127, 0, 0, 1], port))), endpoint);
         load
     }
@@ -268,10 +271,25 @@ fn number_of_series_is_limited_and_applications_come_first() {
     assert_eq!(last(&lb.traffic(Range::Recent, None).requests, 1), [5000]);
 
     for number in 0..150 {
-        lb.add(&format!("app-{number}"), "a", 1);
+        lb.add(&format!("app-{number}"), "n1", 1);
     }
     lb.wait(STEP);
     let traffic = lb.history.view(Range::Recent).traffic;
     assert!(traffic.len() == SERIES_MAX && traffic.iter().all(|one| one.address.is_none()));
     assert_eq!(last(&lb.traffic(Range::Recent, None).requests, 2), [5000, 0]);
+}
+
+#[test]
+fn key_with_many_applications_leaves_series_to_another() {
+    let mut lb = Balancer::new();
+    for number in 0..150 {
+        lb.add(&format!("app-{number}"), "flood", 1);
+    }
+    lb.wait(STEP);
+
+    serve(&lb.add("web", "shop", 2), 3, 200, 1);
+    lb.add("web", "flood", 3);
+    lb.wait(STEP);
+    assert_eq!(last(&lb.traffic(Range::Recent, None).requests, 1), [3]);
+    assert_eq!(lb.history.record.series.iter().filter(|series| series.key.0.as_str() == "web").count(), 2);
 }

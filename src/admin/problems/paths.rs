@@ -85,6 +85,7 @@ fn exposed(pools: &Pools) -> Vec<Problem> {
         let text = format!("{app} is open to the internet at {}", endpoint.shown_address(*alias));
         let problem = Problem::new(format_args!("{app} of {node}"), text)
             .with_remedy(format!("make it listen on 127.0.0.1 on {node}"))
+            .owned_by(endpoint.owner)
             .alerts_as(app)
             .awaits(Awaited::Backend(node.clone()));
         problems.entry((app, node)).or_insert(problem);

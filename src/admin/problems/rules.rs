@@ -9,6 +9,7 @@ use scrimp_model::app::{LoginServer, PathValues, Transport};
 use scrimp_model::member::Roster;
 use scrimp_model::name::AppName;
 use scrimp_model::pool::{Pool, Pools, Route};
+use scrimp_model::share::Owner;
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 
 /// The problem that the backends of a route have different values for a key. It is shown only after 10 minutes, because
@@ -61,7 +62,7 @@ fn idle_challenges(pools: &Pools) -> Vec<Problem> {
         };
 
         let text = format!("`challenge` of application {app} has no effect, because {cause}");
-        Some((app.clone(), Problem::new(app, text).with_remedy(remedy)))
+        Some((app.clone(), Problem::new(app, text).with_remedy(remedy).owned_by(pool.owner)))
     };
 
     pools.routes.iter().filter_map(|route| problem(&route.pool)).collect::<BTreeMap<_, _>>().into_values().collect()
@@ -69,16 +70,18 @@ fn idle_challenges(pools: &Pools) -> Vec<Problem> {
 
 /// Returns one problem for each application whose login server is ambiguous or unavailable.
 fn missing_login_servers(pools: &Pools) -> Vec<Problem> {
-    let tables = pools.routes.iter().filter_map(|route| Some((&route.pool.app, route.pool.rules.as_ref()?)));
-    let needed =
-        tables.flat_map(|(app, table)| table.entries().filter_map(move |values| Some((app, values.auth.as_ref()?))));
-    let needed: BTreeSet<_> = needed.collect();
+    let mut needed = BTreeMap::new();
+    for Route { pool, .. } in &pools.routes {
+        let servers = pool.rules.iter().flat_map(|table| table.entries()).filter_map(|values| values.auth.as_ref());
+        needed.extend(servers.map(|server| ((&pool.app, server), pool.owner)));
+    }
 
-    let problem = |(app, server): (&AppName, &LoginServer)| {
+    let problem = |((app, server), owner): ((&AppName, &LoginServer), Owner)| {
         let LoginServer::At(domain) = server else {
             let text =
                 format!("{app} returns 503, because equally many of its backends specify different login servers");
-            return Some((app.clone(), Problem::new(app, text).with_remedy("give all of them the same `auth`")));
+            let problem = Problem::new(app, text).with_remedy("give all of them the same `auth`");
+            return Some((app.clone(), problem.owned_by(owner)));
         };
 
         let (state, remedy) = match pools.login_server(domain) {
@@ -87,7 +90,7 @@ fn missing_login_servers(pools: &Pools) -> Vec<Problem> {
             Some(_) => ("has no ready backend", "see its state with `scrimp apps`"),
         };
         let text = format!("{app} needs the login server {domain}, which {state}");
-        Some((app.clone(), Problem::new(app, text).with_remedy(remedy)))
+        Some((app.clone(), Problem::new(app, text).with_remedy(remedy).owned_by(owner)))
     };
 
     let problems: BTreeMap<_, _> = needed.into_iter().filter_map(problem).collect();

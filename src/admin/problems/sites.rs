@@ -162,7 +162,7 @@ impl Site<'_> {
             Some(without_domain) => without_domain.to_owned(),
             None => format!("{app} at {name}"),
         };
-        Problem::new(subject, text).alerts_as(&name).awaits(Awaited::site(name))
+        Problem::new(subject, text).owned_by(self.route.pool.owner).alerts_as(&name).awaits(Awaited::site(name))
     }
 
     /// Whether this site has no backend that is healthy or busy.

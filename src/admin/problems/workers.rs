@@ -6,6 +6,7 @@ use scrimp_model::alert::Awaited;
 use scrimp_model::member::{MemberState, Roster};
 use scrimp_model::name::{NodeName, ProgramName};
 use scrimp_model::pool::KnownWorkers;
+use scrimp_model::share::KeyOwner;
 use scrimp_model::worker::{WorkerInstance, WorkerState};
 use scrimp_report::list_names;
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
@@ -35,6 +36,7 @@ fn failing(WorkerInstance { worker, node, .. }: &WorkerInstance<'_>) -> Problem 
     let name = &worker.name;
     Problem::new(format_args!("{name} of {node}"), format!("the worker {name} on {node} keeps exiting"))
         .with_remedy(format!("run `scrimp status` and `journalctl -t {name}` on {node}"))
+        .owned_by(KeyOwner::named(node.as_str()).into())
         .awaits(Awaited::Backend((*node).clone()))
 }
 
@@ -50,5 +52,6 @@ fn missing(lost: &[(&ProgramName, &NodeName)], roster: &Roster) -> Option<Proble
 
     let remedy = "start scrimp there, or deploy its site to another machine. `scrimp remove` forgets a machine";
     let problem = Problem::new(name, format!("no machine runs the worker {name}: {causes}")).with_remedy(remedy);
-    Some(problem.awaits(Awaited::Worker(name.clone(), first_node.clone())))
+    let owner = KeyOwner::named(first_node.as_str()).into();
+    Some(problem.owned_by(owner).awaits(Awaited::Worker(name.clone(), first_node.clone())))
 }

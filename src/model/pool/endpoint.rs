@@ -137,6 +137,8 @@ pub struct Unreachable {
     pub node: NodeId,
     /// The node's name.
     pub node_name: NodeName,
+    /// The share that is charged for reports about the application.
+    pub owner: Owner,
     /// The result of the last attempt.
     pub failure: ConnectFailure,
     /// The address of this balancer.

@@ -261,6 +261,6 @@ fn begin_forwarding(request: &mut Request, forwarding: Forwarding) {
 }
 
 fn count(client: &Client, request: &mut Request, pool: &Pool, result: CacheResult) {
-    client.worker.shared.counters.cache[result as usize].inc(&pool.app);
+    client.worker.shared.counters.cache[result as usize].inc(pool.owner, &pool.app);
     request.log(|entry| entry.set_cache(pool.app.clone(), result));
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use scrimp_model::backend::{Backend, Direction, Pace};
 use scrimp_model::name::{AppName, Port};
 use scrimp_model::pool::PortRoutes;
+use scrimp_model::share::Owner;
 
 use crate::forward::attempt::FailedAttempt;
 use crate::forward::route;
@@ -138,8 +139,8 @@ impl Client {
     }
 
     /// Logs a request that failed because of its application's backends.
-    pub(crate) fn log_failure(&self, request: &Request, app: &AppName, reason: impl fmt::Display) {
-        self.worker.shared.failures.record(app, || {
+    pub(crate) fn log_failure(&self, request: &Request, owner: Owner, app: &AppName, reason: impl fmt::Display) {
+        self.worker.shared.failures.record(owner, app, || {
             let [method, host, path] = request.summary();
             format!("{method} {host}{path} for {}: {reason} (request {})", request.client, request.id())
         });
@@ -151,9 +152,10 @@ impl Client {
         let status = page.status();
         let counts = &self.worker.shared.counters.unanswered;
         if let (Page::BadGateway | Page::GatewayTimeout | Page::NoBackend, Some(failed)) = (page, failed) {
-            counts.inc(&failed.backend.app);
-            self.list_failure(request, &failed.backend.app, Some(&failed.backend), status);
-            return self.log_failure(request, &failed.backend.app, format_args!("{status}: {failed}"));
+            let backend = &failed.backend;
+            counts.inc(backend.owner, &backend.app);
+            self.list_failure(request, backend, status);
+            return self.log_failure(request, backend.owner, &backend.app, format_args!("{status}: {failed}"));
         }
 
         let reason = match page {
@@ -167,9 +169,9 @@ impl Client {
             let is_full = page == Page::NoBackend && pool.are_backends_full();
             let reason = if is_full { "has as many open requests as its limit `connections` allows" } else { reason };
 
-            counts.inc(&pool.app);
-            self.list_failure(request, &pool.app, None, status);
-            self.log_failure(request, &pool.app, format_args!("{status}: {} {reason}", pool.app));
+            counts.inc(pool.owner, &pool.app);
+            self.list_unserved(request, &pool, status);
+            self.log_failure(request, pool.owner, &pool.app, format_args!("{status}: {} {reason}", pool.app));
         }
     }
 }

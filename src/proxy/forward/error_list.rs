@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use scrimp_model::backend::Backend;
 use scrimp_model::name::AppName;
+use scrimp_model::pool::Pool;
 use scrimp_report::failed_requests::{FailedRequest, RequestOutcome};
 
 use crate::forward::attempt::{Attempt, FailedAttempt};
@@ -28,10 +29,18 @@ fn entry(request: &Request, app: &AppName, backend: Option<&Backend>, status: u1
 }
 
 impl Client {
-    /// Adds a request whose client got an error to the list of failed requests.
+    /// Adds a request whose client got an error because of `backend` to the list of failed requests.
     #[cold]
-    pub(super) fn list_failure(&self, request: &Request, app: &AppName, backend: Option<&Backend>, status: u16) {
-        self.worker.shared.counters.failed_requests.add(request.client, entry(request, app, backend, status));
+    pub(super) fn list_failure(&self, request: &Request, backend: &Backend, status: u16) {
+        let failed = entry(request, &backend.app, Some(backend), status);
+        self.worker.shared.counters.failed_requests.add(backend.owner, request.client, failed);
+    }
+
+    /// Like [`Client::list_failure`], for a request that got no backend of `pool`.
+    #[cold]
+    pub(super) fn list_unserved(&self, request: &Request, pool: &Pool, status: u16) {
+        let failed = entry(request, &pool.app, None, status);
+        self.worker.shared.counters.failed_requests.add(pool.owner, request.client, failed);
     }
 
     /// Records a request for `scrimp errors` whose response began with `status`, and then broke off.
@@ -40,7 +49,7 @@ impl Client {
         if status < 500 {
             let mut failed = entry(request, &backend.app, Some(backend), status);
             failed.outcome = RequestOutcome::Incomplete;
-            self.worker.shared.counters.failed_requests.add(request.client, failed);
+            self.worker.shared.counters.failed_requests.add(backend.owner, request.client, failed);
         }
     }
 }
@@ -61,7 +70,7 @@ impl Attempt<'_> {
         let backend = self.lease.backend();
         let mut slow = entry(self.request, &backend.app, Some(backend), status);
         slow.outcome = RequestOutcome::Slow;
-        self.client.worker.shared.counters.slow_requests.add(self.request.client, slow);
+        self.client.worker.shared.counters.slow_requests.add(backend.owner, self.request.client, slow);
     }
 
     /// Records for `scrimp errors` that a retry has saved the request, after the attempt in `earlier` failed. Does
@@ -76,6 +85,7 @@ impl Attempt<'_> {
             Some(_) => RequestOutcome::SavedByOldProgram,
             None => RequestOutcome::SavedByRetry,
         };
-        self.client.worker.shared.counters.saved_requests.add(self.request.client, earlier);
+        let owner = self.lease.backend().owner;
+        self.client.worker.shared.counters.saved_requests.add(owner, self.request.client, earlier);
     }
 }

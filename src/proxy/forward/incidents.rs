@@ -49,7 +49,7 @@ impl Attempt<'_> {
         self.lease.record_error(now.into());
         report(backend, IncidentKind::Failed, self.request);
         if status >= 500 {
-            self.client.list_failure(self.request, &backend.app, Some(backend), status);
+            self.client.list_failure(self.request, backend, status);
         }
     }
 

@@ -363,9 +363,9 @@ fn record_client_gone(client: &Client, request: &Request, lease: Option<&Lease>)
     }
 
     if let Some(lease) = lease {
-        client.list_failure(request, &lease.backend().app, Some(lease.backend()), ABANDONED);
+        client.list_failure(request, lease.backend(), ABANDONED);
     } else if let Some(pool) = route::current_pool(client, request) {
-        client.list_failure(request, &pool.app, None, ABANDONED);
+        client.list_unserved(request, &pool, ABANDONED);
     }
 }
 
@@ -447,7 +447,8 @@ fn record_interrupted(client: &Client, request: &mut Request, lease: &Lease, sta
     request.log(Entry::set_broken);
     client.list_incomplete(request, lease.backend(), status);
     let failed = FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error: None };
-    client.log_failure(request, &failed.backend.app, format_args!("the response is incomplete: {failed}"));
+    let backend = &failed.backend;
+    client.log_failure(request, backend.owner, &backend.app, format_args!("the response is incomplete: {failed}"));
 
     if matches!(error, AttemptError::ConnectionLost | AttemptError::InvalidResponse(_)) {
         lease.record_failure(Instant::now().into());

@@ -135,7 +135,12 @@ pub(super) async fn receive<F: Downstream>(
 fn refuse(client: &Client, pool: &Pool, request: &Request, error: &FileError) -> Page {
     let page = if matches!(error, FileError::TooLarge) { Page::BodyTooLarge } else { Page::NoRoomForBody };
     client.worker.shared.temporary_files.record_failure(&client.config.temporary_files, error);
-    client.log_failure(request, &pool.app, format_args!("{}: the body is not buffered: {error}", page.status()));
+    client.log_failure(
+        request,
+        pool.owner,
+        &pool.app,
+        format_args!("{}: the body is not buffered: {error}", page.status()),
+    );
     page
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use scrimp_model::name::AppName;
+use scrimp_model::share::{Owner, Shares};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -36,16 +37,12 @@ pub(crate) struct FailureLog {
 impl FailureLog {
     /// Records a failure of an application. `describe` returns the line for the log. It is called only if the batch has
     /// room for that line, so that thousands of failures per second cost little.
-    pub(crate) fn record(&self, app: &AppName, describe: impl FnOnce() -> String) {
+    pub(crate) fn record(&self, owner: Owner, app: &AppName, describe: impl FnOnce() -> String) {
         let mut batch = self.batch.lock();
-        if batch.apps.is_empty() {
+        if batch.total == 0 {
             self.has_failed.notify_one();
         }
-
-        if batch.count(app) {
-            let line = describe();
-            batch.lines.push((app.clone(), line));
-        }
+        batch.add(owner, app, describe);
     }
 
     /// Logs the collected failures, at most once per [`INTERVAL`], until `stop` is cancelled.
@@ -70,80 +67,54 @@ impl FailureLog {
 #[derive(Debug, Default)]
 struct Batch {
     /// Descriptions of some failures, the oldest first.
-    lines: Vec<(AppName, String)>,
-    apps: HashMap<AppName, AppFailures>,
-    /// Number of failures of applications that are not in `apps`.
-    others: usize,
+    lines: Vec<Described>,
+    /// The number of `lines` of each owner.
+    shares: Shares,
+    /// The number of failures of the first [`APPS_MAX`] applications.
+    counts: HashMap<AppName, usize>,
+    /// The number of all failures.
+    total: usize,
 }
 
-#[derive(Debug, Default)]
-struct AppFailures {
-    count: usize,
-    /// How many of the application's failures have a line in the batch.
-    described: usize,
+#[derive(Debug)]
+struct Described {
+    owner: Owner,
+    app: AppName,
+    text: String,
 }
 
 impl Batch {
-    /// Counts a failure. Returns whether the caller must add its description to `lines`.
-    ///
-    /// If the batch is full, the application with the most lines loses one. That way the lines are shared evenly among
-    /// the applications that fail.
-    fn count(&mut self, app: &AppName) -> bool {
-        let apps = self.apps.len();
-        let failures = match self.apps.get_mut(app) {
-            Some(failures) => failures,
-            None if apps < APPS_MAX => self.apps.entry(app.clone()).or_default(),
-            None => {
-                self.others += 1;
-                return false;
-            }
-        };
-        failures.count += 1;
-
-        let described = failures.described;
-        if self.lines.len() >= DESCRIBED_MAX && !self.make_room(described) {
-            return false;
+    /// Counts a failure, and adds its description if there is room. In a full batch, the owner with the most lines loses
+    /// its last one, unless `owner` already has its share.
+    fn add(&mut self, owner: Owner, app: &AppName, describe: impl FnOnce() -> String) {
+        self.total += 1;
+        if let Some(count) = self.counts.get_mut(app) {
+            *count += 1;
+        } else if self.counts.len() < APPS_MAX {
+            self.counts.insert(app.clone(), 1);
         }
 
-        if let Some(failures) = self.apps.get_mut(app) {
-            failures.described += 1;
-        }
-        true
-    }
-
-    /// Makes room in this batch of log lines for an application that has `described` lines so far, by removing the last
-    /// line of the application with the most lines. Returns `false`, and removes nothing, unless that application has
-    /// at least `described + 2` lines.
-    fn make_room(&mut self, described: usize) -> bool {
-        // Fast path for a flood of failures: the application already has its fair share of the batch's log lines.
-        if described * self.apps.len() >= DESCRIBED_MAX {
-            return false;
+        if self.lines.len() >= DESCRIBED_MAX {
+            let Some(donor) = self.shares.donor_for(owner) else { return };
+            let Some(last) = self.lines.iter().rposition(|line| line.owner == donor) else { return };
+            self.lines.remove(last);
+            self.shares.subtract(donor, 1);
         }
 
-        let busiest = self.apps.iter_mut().max_by_key(|(app, failures)| (failures.described, failures.count, *app));
-        let Some((app, failures)) = busiest else {
-            return false;
-        };
-        if failures.described < described + 2 {
-            return false;
-        }
-
-        failures.described -= 1;
-        if let Some(at) = self.lines.iter().rposition(|(other, _)| other == app) {
-            self.lines.remove(at);
-        }
-        true
+        self.lines.push(Described { owner, app: app.clone(), text: describe() });
+        self.shares.add(owner, 1);
     }
 
     /// Returns the lines for the log. If some failures have no line of their own, a last line gives their number.
     fn into_lines(self) -> Vec<String> {
-        let mut lines: Vec<String> = self.lines.into_iter().map(|(_, line)| line).collect();
-
         // For each application, count the failures that have no log line of their own. Sort the largest count first.
-        let omitted = self.apps.into_iter().map(|(app, failures)| (failures.count - failures.described, app));
+        let described = |app: &AppName| self.lines.iter().filter(|line| line.app == *app).count();
+        let omitted = self.counts.into_iter().map(|(app, count)| (count - described(&app), app));
         let mut omitted: Vec<(usize, AppName)> = omitted.filter(|(count, _)| *count > 0).collect();
         omitted.sort_unstable_by(|one, other| other.0.cmp(&one.0).then_with(|| one.1.cmp(&other.1)));
-        let total = omitted.iter().map(|(count, _)| count).sum::<usize>() + self.others;
+
+        let total = self.total - self.lines.len();
+        let mut lines: Vec<String> = self.lines.into_iter().map(|line| line.text).collect();
         if total == 0 {
             return lines;
         }
@@ -162,18 +133,19 @@ impl Batch {
 
 #[cfg(test)]
 mod tests {
+    use scrimp_model::share::KeyOwner;
+
     use super::*;
 
     /// Returns the log lines for a batch of `failures`. Each failure is an application's name, which also serves as its
-    /// description.
+    /// description. The first word of that name stands for its key.
     fn lines(failures: impl IntoIterator<Item = String>) -> Vec<String> {
         let mut batch = Batch::default();
         for failed in failures {
             let app: AppName = failed.parse().unwrap();
-            if batch.count(&app) {
-                batch.lines.push((app, failed));
-            }
-            assert!(batch.lines.len() <= DESCRIBED_MAX && batch.apps.len() <= APPS_MAX);
+            let key = KeyOwner::named(failed.split('-').next().unwrap());
+            batch.add(key.site(&app), &app, || failed);
+            assert!(batch.lines.len() <= DESCRIBED_MAX && batch.counts.len() <= APPS_MAX);
         }
         batch.into_lines()
     }
@@ -210,5 +182,11 @@ mod tests {
         let rest = "and 1992 more failures in the last second: 2 of app-10, 2 of app-11, 2 of app-12, 2 of app-13, \
                     2 of app-14, 1982 of other applications";
         assert_eq!(described[DESCRIBED_MAX], rest);
+    }
+
+    #[test]
+    fn key_with_many_applications_leaves_half_of_the_lines() {
+        let described = lines((0..2000).map(|at| format!("app-{at}")).chain(repeat("shop", 10)));
+        assert_eq!(described.iter().filter(|line| *line == "shop").count(), 4);
     }
 }

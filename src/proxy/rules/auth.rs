@@ -108,7 +108,7 @@ fn unavailable(route: &RouteContext<'_>, request: &Request, reason: &str) -> Ver
     let client = route.client;
     let app = &route.pool.app;
 
-    client.log_failure(request, app, format_args!("503: {reason}"));
+    client.log_failure(request, route.pool.owner, app, format_args!("503: {reason}"));
     Verdict::Break(OwnResponse::application_failure(Page::NoLogin, request, client.config.error_page(Some(app))))
 }
 

@@ -15,7 +15,7 @@ pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
     let separator = if rule.is_empty() { "" } else { ", rule " };
     let context = format_args!("HTTP port {}{separator}{rule}", client.port);
 
-    match client.worker.list_admits(&pool.app, clients, request.client, context) {
+    match client.worker.list_admits(pool, clients, request.client, context) {
         true => Verdict::Continue(()),
         false => Verdict::Break(OwnResponse::page(Page::Forbidden)),
     }

@@ -154,7 +154,7 @@ fn record_broken(shared: &Shared, lease: &Lease, client: &StreamRef<'_>) {
     lease.record_failure(Instant::now().into());
 
     let backend = lease.backend();
-    shared.failures.record(&backend.app, || {
+    shared.failures.record(backend.owner, &backend.app, || {
         let client = match client.tcp().peer_addr() {
             Ok(address) => address.ip().to_canonical().to_string(),
             Err(_) => "a client".to_owned(),

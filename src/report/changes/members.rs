@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
+use scrimp_model::share::KeyOwner;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched;
 use tokio::sync::watch;
@@ -107,7 +108,8 @@ fn member_line(member: &Member, last: Option<Status>, now: Status) -> Line {
     let role = member.role.map_or("member", Role::as_str);
     let name = member.name.as_ref().map_or("?", |name| name.as_str());
     let is_bad = matches!(now, Status::Silent | Status::DownButResponsive | Status::Down);
-    Line { is_bad, text: format!("{role} {name} ({}) {change}", member.address), node: Some(name.to_owned()) }
+    let text = format!("{role} {name} ({}) {change}", member.address);
+    Line { is_bad, text, node: Some(name.to_owned()), owner: KeyOwner::of(member).into() }
 }
 
 #[cfg(test)]

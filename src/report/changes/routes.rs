@@ -7,6 +7,7 @@ use std::time::Instant;
 use scrimp_model::app::{AppState, Transport};
 use scrimp_model::name::{DomainPattern, HTTP_PORT, PathPrefix, Port};
 use scrimp_model::pool::{AutoHttps, Endpoint, EndpointKey, Pool, Pools, Route};
+use scrimp_model::share::Owner;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched;
 use tokio::sync::watch;
@@ -76,7 +77,8 @@ enum Service {
 }
 
 type RouteKey = (Port, Transport, Option<DomainPattern>, PathPrefix);
-type RouteLog = ChangeLog<RouteKey, Service>;
+/// The state of a route includes its owner, so that the line about a route that is gone has one too.
+type RouteLog = ChangeLog<RouteKey, (Service, Owner)>;
 
 impl Service {
     /// Returns whether and how `route` is served. If `listeners` is `None`, its port is assumed to be open.
@@ -109,12 +111,16 @@ fn update_routes(
 
     // Skip the automatic HTTPS copies of routes on port 443: they have the same backends as the originals.
     let routes: Vec<&Route> = routes.iter().filter(|route| route.https != AutoHttps::Copy).collect();
-    let states = routes.iter().map(|route| (key(route), Service::of(route, listeners))).collect();
+    let states = routes.iter().map(|route| (key(route), (Service::of(route, listeners), route.pool.owner))).collect();
 
     log.update(states, now, |at, change| {
         let backends = || routes.iter().find(|route| key(route) == *at).map(|route| node_names(&route.pool));
         let (name, on_port) = route_name(at);
-        match (change.last, change.now) {
+        let (_, owner) = change.now.or(change.last)?;
+        let [last, now] = [change.last, change.now].map(|state| state.map(|(service, _)| service));
+
+        let line = match (last, now) {
+            _ if last == now => None,
             (_, Some(Service::Served)) => Some(Line::good(format!("{name} is served{on_port} by {}", backends()?))),
             (_, Some(Service::LastResort)) => Some(Line::bad(format!(
                 "{name}{on_port} has no healthy backend: requests still go to {}, which may not respond",
@@ -125,7 +131,8 @@ fn update_routes(
                 Some(Line::bad(format!("{name}{on_port} has no backend any more")))
             }
             _ => None,
-        }
+        };
+        Some(line?.owned_by(owner))
     })
 }
 
@@ -162,7 +169,7 @@ fn update_offers(log: &mut OfferLog, pools: &Pools, now: Instant) -> (Vec<Line>,
 
     log.update(states.collect(), now, |key, change| {
         let app = &key.0;
-        let node = &pools.endpoints.get(key)?.node_name;
+        let Endpoint { node_name: node, owner, .. } = pools.endpoints.get(key)?;
         let line = match (change.last, change.now?) {
             (_, AppState::Draining) => Line::good(format!("{node} drains {app}: it gets no new requests")),
             (Some(AppState::Draining), AppState::Ready) => Line::good(format!("{node} offers {app} again")),
@@ -174,7 +181,7 @@ fn update_offers(log: &mut OfferLog, pools: &Pools, now: Instant) -> (Vec<Line>,
             // them.
             _ => return None,
         };
-        Some(line.about(node))
+        Some(line.about(node).owned_by(*owner))
     })
 }
 
