@@ -22,6 +22,7 @@ use scrimp_model::alert::{ALERTS_MAX, Alert, AlertId, AlertState, Awaited, Ledge
 use scrimp_model::backoff::Backoff;
 use scrimp_model::member::NodeId;
 use scrimp_model::name::NodeName;
+use scrimp_model::share::{KeyOwner, Owner, keep_fairly};
 use scrimp_report::problem::Finding;
 
 use crate::evidence::Evidence;
@@ -68,8 +69,9 @@ const RAISED_MAX: usize = ALERTS_MAX * 3 / 4;
 /// into one overflow alert. It is higher than [`RAISED_MAX`], so that lesser problems cannot crowd out an outage.
 const OUTAGES_MAX: usize = ALERTS_MAX - 1;
 
-/// Maximum number of subjects that are remembered after their problems have gone, in case the problems return.
-const BREAKS_MAX: usize = 4096;
+/// Maximum number of subjects that are remembered after their problems have gone, in case the problems return. Also
+/// the maximum number of missing sites and workers that wait for an alert.
+const REMEMBERED_MAX: usize = 4096;
 
 /// The current time, by two clocks.
 #[derive(Debug, Clone, Copy)]
@@ -125,6 +127,8 @@ struct Ongoing {
     sentences: Vec<String>,
     /// The thing that the first of the problems waits for.
     awaited: Awaited,
+    /// The owner of the first of the problems.
+    owner: Owner,
 }
 
 /// A subject whose problems have ended recently. If they return within the setting `after`, their durations add up.
@@ -134,6 +138,7 @@ struct Break {
     since: Duration,
     /// How long the problems had lasted in total when they last disappeared: see [`Ongoing::lasted`].
     lasted: Duration,
+    owner: Owner,
 }
 
 /// The uptimes of the latest observations about an open alert. They decide when the alert ends.
@@ -173,6 +178,8 @@ pub(crate) struct Core {
     state: AlertState,
     ongoing: BTreeMap<Subject, Ongoing>,
     breaks: BTreeMap<Subject, Break>,
+    /// The key that has caused each alert of the ledger, if this process has seen its problem.
+    keys: BTreeMap<Subject, KeyOwner>,
     open: BTreeMap<Subject, LastSeen>,
     waiting: Waiting,
     /// The subjects of the alerts that already existed when this process started, or resumed after being suspended.
@@ -203,6 +210,7 @@ impl Core {
             state: AlertState::default(),
             ongoing: BTreeMap::new(),
             breaks: BTreeMap::new(),
+            keys: BTreeMap::new(),
             open: BTreeMap::new(),
             waiting: Waiting::default(),
             restored: BTreeSet::new(),
@@ -384,13 +392,13 @@ impl Core {
 
         // A problem that continues, or returns after a short break, keeps the time that it has already lasted.
         let mut earlier = std::mem::take(&mut self.ongoing);
-        for Finding { subject, awaited, sentence, is_tentative } in &view.findings {
+        for Finding { subject, awaited, owner, sentence, is_tentative } in &view.findings {
             let (since, lasted) = match earlier.remove(subject) {
                 Some(ongoing) => (ongoing.since, ongoing.lasted),
                 None => (uptime, self.breaks.remove(subject).map_or(Duration::ZERO, |gap| gap.lasted)),
             };
 
-            let first = Ongoing { since, lasted, sentences: Vec::new(), awaited: awaited.clone() };
+            let first = Ongoing { since, lasted, sentences: Vec::new(), awaited: awaited.clone(), owner: *owner };
             let ongoing = self.ongoing.entry(subject.clone()).or_insert(first);
             if !is_tentative {
                 ongoing.sentences.push(sentence.clone());
@@ -399,17 +407,25 @@ impl Core {
 
         // The problems that remain in `earlier` have disappeared since the last update. If that is only because a
         // site's route or the problem of a lost worker has expired, keep the problem until it has caused an alert.
+        let mut missing = Vec::new();
+        let mut breaks = Vec::from_iter(std::mem::take(&mut self.breaks));
         for (subject, ongoing) in earlier {
             let is_still_missing = matches!(ongoing.awaited, Awaited::Site(_) | Awaited::Worker(..))
                 && view.evidence_of(&ongoing.awaited) == Evidence::Missing
                 && uptime >= ongoing.since + ROUTE_LOST_AFTER
                 && !self.has_open_alert(&subject);
             if is_still_missing {
-                self.ongoing.insert(subject, ongoing);
-            } else if self.breaks.len() < BREAKS_MAX {
-                self.breaks.insert(subject, Break { since: previous_update, lasted: ongoing.lasted });
+                missing.push((subject, ongoing));
+            } else {
+                breaks.push((subject, Break { since: previous_update, lasted: ongoing.lasted, owner: ongoing.owner }));
             }
         }
+
+        // A backend can invent any number of sites, so limit how many are remembered.
+        keep_fairly(&mut missing, REMEMBERED_MAX, |(_, ongoing)| ongoing.owner);
+        keep_fairly(&mut breaks, REMEMBERED_MAX, |(_, gap)| gap.owner);
+        self.ongoing.extend(missing);
+        self.breaks.extend(breaks);
 
         // A balancer that is cut off from the network cannot tell whether other machines have failed. So only its local
         // problems accumulate time towards an alert.
@@ -427,21 +443,23 @@ impl Core {
     /// Raises an alert for each subject whose problems have lasted for the setting `after`. Returns whether some
     /// subjects did not fit into the ledger, and so share the overflow alert.
     fn raise_alerts(&mut self, view: &View) -> bool {
+        self.track_keys();
+
         let needs_alert = |(subject, ongoing): &(&Subject, &Ongoing)| {
             ongoing.lasted >= view.after && !ongoing.sentences.is_empty() && !self.has_open_alert(subject)
         };
         let describe = |(subject, ongoing): (&Subject, &Ongoing)| {
-            (subject.clone(), ongoing.sentences.join("; "), ongoing.awaited.clone())
+            (subject.clone(), ongoing.sentences.join("; "), ongoing.awaited.clone(), ongoing.owner.key)
         };
         let new: Vec<_> = self.ongoing.iter().filter(needs_alert).map(describe).collect();
 
         let mut left_out = Vec::new();
-        for (subject, text, awaited) in new {
-            let limit = if subject.is_outage() { OUTAGES_MAX } else { RAISED_MAX };
-            if self.state.ledger.get(&subject).is_none() && self.state.ledger.alerts().len() >= limit {
-                left_out.push(subject.to_string());
-            } else {
+        for (subject, text, awaited, key) in new {
+            if self.has_room(&subject, key) {
+                self.keys.insert(subject.clone(), key);
                 self.raise(subject, &text, awaited, view);
+            } else {
+                left_out.push(subject.to_string());
             }
         }
 
@@ -450,6 +468,33 @@ impl Core {
             self.raise(overflow(), &left_out.join(", "), Awaited::Observer(self.name.clone()), view);
         }
         has_overflow
+    }
+
+    /// Updates which key has caused each alert of the ledger, including the alerts that other balancers have raised.
+    fn track_keys(&mut self) {
+        let key_of = |alert: &Alert| {
+            let current = self.ongoing.get(&alert.subject).map(|ongoing| ongoing.owner.key);
+            let key = self.keys.get(&alert.subject).copied().or(current)?;
+            Some((alert.subject.clone(), key))
+        };
+        self.keys = self.state.ledger.alerts().iter().filter_map(key_of).collect();
+    }
+
+    /// Whether the ledger has room for an alert about `subject` that `key` has caused.
+    ///
+    /// An open alert cannot be evicted for another key, because its recovery must be reported. So a key gets an alert
+    /// only while it has fewer than there are free entries: at most half of the room that the others leave. Its outages
+    /// are counted apart from its lesser problems.
+    fn has_room(&self, subject: &Subject, key: KeyOwner) -> bool {
+        if self.state.ledger.get(subject).is_some() {
+            return true;
+        }
+
+        let limit = if subject.is_outage() { OUTAGES_MAX } else { RAISED_MAX };
+        let free = limit.saturating_sub(self.state.ledger.alerts().len());
+        let of_key = self.keys.iter().filter(|(_, other)| **other == key);
+        let own = of_key.filter(|(other, _)| other.is_outage() == subject.is_outage()).count();
+        own < free
     }
 
     fn raise(&mut self, subject: Subject, text: &str, awaited: Awaited, view: &View) {

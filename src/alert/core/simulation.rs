@@ -191,7 +191,10 @@ impl World {
         let finding = |subject: &Subject| {
             let awaited =
                 self.awaited.clone().or_else(|| subject.awaited()).unwrap_or_else(|| Awaited::Observer(name(index)));
-            Finding { subject: subject.clone(), awaited, sentence: "x".into(), is_tentative: false }
+
+            // Subjects such as `a-1` and `a-2` have the same key.
+            let owner = KeyOwner::named(subject.to_string().split('-').next().unwrap()).into();
+            Finding { subject: subject.clone(), awaited, owner, sentence: "x".into(), is_tentative: false }
         };
         let findings = if uptime > SECOND * 2 {
             self.problems.union(&machine.problems).map(finding).collect()
@@ -534,6 +537,21 @@ fn hundred_problems_share_one_message() {
     world.problems.clear();
     world.run(SECOND * 20);
     assert_eq!((world.received.len(), world.told(&overflow())), (2, BOTH.into()));
+}
+
+#[test]
+fn alerts_of_one_key_leave_room_for_another() {
+    let mut world = World::new(0, 2);
+
+    // The sites of the flood vanish after their alerts, which therefore stay open.
+    for round in 0..3 {
+        world.problems = (0..30).map(|number| app(&format!("flood-{round}-{number}"))).collect();
+        world.run(SECOND * 20);
+    }
+
+    world.problems.insert(app("web"));
+    world.run(SECOND * 20);
+    assert_eq!(world.told(&app("web")), [News::Problem]);
 }
 
 #[test]

@@ -18,7 +18,7 @@ use crate::balance::Balancer;
 use crate::distance;
 use crate::member::{Member, MemberState, NodeId, Roster};
 use crate::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
-use crate::share::KeyOwner;
+use crate::share::{KeyOwner, keep_fairly};
 
 /// How long an HTTP route stays without any member that offers it.
 const ROUTE_KEPT: Duration = Duration::from_secs(60);
@@ -26,7 +26,7 @@ const ROUTE_KEPT: Duration = Duration::from_secs(60);
 /// How long a route in maintenance stays without any member that offers it. Its machines may be switched off.
 pub(super) const MAINTENANCE_KEPT: Duration = Duration::from_hours(7 * 24);
 
-/// Maximum length of [`Pools::expired`]. The routes of restricted backends are dropped first, and then the oldest.
+/// Maximum length of [`Pools::expired`]. The owner with the most routes loses its oldest.
 const EXPIRED_MAX: usize = 1024;
 
 /// For how long an application can reclaim a route that another application took over while all of its members were
@@ -286,8 +286,8 @@ impl<'a> RouteBuilder<'a> {
         };
         let mut expired: Vec<Route> = ended.filter(is_outage).filter_map(remember).collect();
 
-        expired.sort_by_key(|route| (route.is_limited, Reverse(route.confirmed_at)));
-        expired.truncate(EXPIRED_MAX);
+        expired.sort_by_key(|route| Reverse(route.confirmed_at));
+        keep_fairly(&mut expired, EXPIRED_MAX, |route| route.pool.owner);
         expired
     }
 

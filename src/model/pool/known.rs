@@ -24,7 +24,7 @@ use crate::app::{PolicyName, Transport};
 use crate::balance::Balancer;
 use crate::member::Roster;
 use crate::name::{AppName, DomainPattern, NodeName};
-use crate::share::KeyOwner;
+use crate::share::{KeyOwner, keep_fairly};
 
 /// How long a balancer keeps a saved route without hearing from the nodes that offered it. The routes of a node that is
 /// down are kept equally long.
@@ -49,7 +49,10 @@ impl Pools {
 
         let current = self.routes.iter().map(|route| (route, false));
         let all = current.chain(self.expired.iter().map(|route| (route, true))).filter(|(route, _)| is_saved(route));
-        let routes = all.take(ROUTES_MAX).map(|(route, has_expired)| write_line(self, route, has_expired, start));
+        let mut saved = Vec::from_iter(all);
+        keep_fairly(&mut saved, ROUTES_MAX, |(route, _)| route.pool.owner);
+
+        let routes = saved.into_iter().map(|(route, has_expired)| write_line(self, route, has_expired, start));
         std::iter::once(self.elections.to_string()).chain(self.workers.lines(start)).chain(routes).collect()
     }
 }

@@ -18,6 +18,7 @@ use crate::invitation::Permissions;
 use crate::member::Roster;
 use crate::name::{NodeName, ProgramName, SiteName};
 use crate::pass::Origin;
+use crate::share::{KeyOwner, keep_fairly};
 use crate::worker::WorkerInstance;
 
 /// Maximum number of remembered workers: enough for 128 machines that each offer as many as they may.
@@ -125,11 +126,13 @@ impl KnownWorkers {
             }
         }
 
-        // If there are too many, keep the lost ones first, and then the newest.
+        // If there are too many, the machine with the most loses some. It keeps its lost ones first, and then the newest.
         let mut others = Vec::from_iter(known);
         others.sort_by_key(|(_, worker)| (matches!(worker.fate, WorkerFate::Lost(_)), worker.changed_at));
         let room = KNOWN_MAX.saturating_sub(running.len());
-        running.extend(others.into_iter().rev().take(room));
+        others.reverse();
+        keep_fairly(&mut others, room, |((_, node), _)| KeyOwner::named(node.as_str()).into());
+        running.extend(others);
         Self(running)
     }
 

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use scrimp_model::alert::{Awaited, Harm, Subject};
 use scrimp_model::name::NodeName;
+use scrimp_model::share::Owner;
 
 use super::{Board, Problem};
 
@@ -35,6 +36,8 @@ pub struct Finding {
     pub subject: Subject,
     /// The thing that must be seen before the alert is resolved.
     pub awaited: Awaited,
+    /// See [`Problem::owned_by`].
+    pub owner: Owner,
     /// The description of the problem, followed by advice on how to fix it.
     pub sentence: String,
     /// Whether the problem has not yet lasted long enough to be logged. It may still be a normal transient, so it must
@@ -68,6 +71,7 @@ impl Board {
             Some(Finding {
                 subject,
                 awaited: awaited.unwrap_or_else(|| Awaited::Observer(node.clone())),
+                owner: entry.problem.owner,
                 sentence: entry.problem.to_string(),
                 is_tentative: kind.log_delay.is_some_and(|delay| now < entry.began + delay),
             })
