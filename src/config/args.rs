@@ -472,7 +472,8 @@ The balancers must accept UDP and TCP port 7377. A backend needs no open port.")
     /// Remove a backend from the cluster permanently, or revoke a reusable invitation
     #[command(after_help = "\
 Run it on a balancer. All balancers close their connections to the backend, and reject its key from
-now on. The machine can join again with a new invitation from `scrimp invite`.
+now on. They also revoke all unused one-time invitations, including renewals. The machine can join
+again with a new invitation from `scrimp invite`.
 
 Examples:
   scrimp remove web-3              the backend with this name

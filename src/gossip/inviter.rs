@@ -70,8 +70,8 @@ impl Inviter {
         self.knows_removals.store(true, Ordering::Release);
     }
 
-    /// Takes the current cluster keys from the credentials. Adding or removing a key revokes all one-time invitations.
-    /// Also updates the refused invitations in the status.
+    /// Revokes all one-time invitations if a backend was removed, or a cluster key was added or removed. Also updates
+    /// the refused invitations in the status.
     pub fn update(&self) {
         let issuer = self.lock();
         board().set_with_endings(REFUSED, issuer.problems(Instant::now()), |_| None);
@@ -148,11 +148,15 @@ impl Inviter {
         })
     }
 
-    /// Locks the `Issuer`, which keeps the invitations, and first updates it with the current cluster keys.
+    /// Locks the `Issuer`, which keeps the invitations, and first updates it with the current cluster keys and the
+    /// list of removed backends. An invitation is therefore revoked before this balancer confirms a removal.
     fn lock(&self) -> MutexGuard<'_, Issuer> {
         let mut issuer = self.issuer.lock();
         for id in issuer.set_keys(&self.access.credentials.get().cluster_keys, Instant::now()) {
             info!("invitation {id} was revoked because a cluster key was added or removed");
+        }
+        for id in issuer.set_removals(self.access.removals.get(), Instant::now()) {
+            info!("invitation {id} was revoked because a backend was removed");
         }
         issuer
     }

@@ -1,11 +1,12 @@
 //! A balancer's decisions about invitations: which requests are valid, and which name and key a machine gets.
 //!
-//! One-time invitations are kept only in memory, so a restart revokes them. So does adding or removing a cluster key.
-//! For the most recent ones that are no longer valid, the balancer remembers why. A request without the secret of a
-//! known invitation gets no response. This module does no I/O.
+//! One-time invitations are kept only in memory, so a restart revokes them. So does `scrimp remove`, and adding or
+//! removing a cluster key. For the most recent ones that are no longer valid, the balancer remembers why. A request
+//! without the secret of a known invitation gets no response. This module does no I/O.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use scrimp_model::invitation::{Permissions, Terms};
@@ -77,6 +78,9 @@ pub(crate) struct Issuer {
     /// The most recently deleted cluster keys. They serve only to verify the name and the permissions of a backend
     /// whose own key derives from one of them, when it asks for a new key to rejoin the cluster.
     retired: Vec<ClusterKey>,
+    /// The list of removed backends at the last call of [`Issuer::set_removals`]. All open invitations are newer than
+    /// the removals in it.
+    removals: Arc<Removals>,
     open: Vec<Open>,
     /// The one-time invitations that are no longer valid, each with the reason, the oldest first.
     ended: VecDeque<(Open, End)>,
@@ -170,6 +174,7 @@ impl Issuer {
             started,
             keys: Vec::new(),
             retired: Vec::new(),
+            removals: Arc::default(),
             open: Vec::new(),
             ended: VecDeque::new(),
             refused: VecDeque::new(),
@@ -189,6 +194,19 @@ impl Issuer {
 
         self.retired = deleted.into_iter().chain(self.retired.drain(..)).take(KEYS_MAX).collect();
         self.revoke(None, now)
+    }
+
+    /// Sets the list of removed backends. If it has a new removal, revokes all one-time invitations and returns their
+    /// ids.
+    ///
+    /// Revoking only the renewals of the removed backend would not be enough. Any other invitation may have been pasted
+    /// on that machine too, and would let it return under another name, or even as a balancer.
+    pub(crate) fn set_removals(&mut self, removals: Arc<Removals>, now: Instant) -> Vec<String> {
+        // Compare the pointers first, because this runs for each request, and the list can have 50,000 names.
+        let has_new_removal = !Arc::ptr_eq(&self.removals, &removals) && !self.removals.covers(&removals);
+        self.removals = removals;
+
+        if has_new_removal { self.revoke(None, now) } else { Vec::new() }
     }
 
     /// Creates an invitation. `random` becomes the secret of a one-time invitation. The error says what to do.

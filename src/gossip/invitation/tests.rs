@@ -1,4 +1,5 @@
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 use std::time::Instant;
 
 use scrimp_model::app::Protocol;
@@ -113,6 +114,7 @@ impl Balancer {
         let removals = self.removals.as_mut().unwrap();
         let IssuedName { name, key, generation } = removals.issue(OLD.id(), &name(text));
         removals.merge(&Removals::of(key, [(name, generation + 1)]));
+        self.issuer.set_removals(Arc::new(removals.clone()), self.now);
     }
 }
 
@@ -272,6 +274,30 @@ fn removed_name_is_given_in_its_next_generation() {
         assert_eq!(new.pass.node, IssuedName { name: name("web"), key: OLD.id(), generation });
         assert_ne!(new.pass.id, old.pass.id);
     }
+}
+
+#[test]
+fn removal_revokes_all_earlier_one_time_invitations() {
+    let mut lb = Balancer::new();
+    let old = Applicant::Renewal(lb.join("web"));
+    let earlier = [
+        (lb.renewal("web"), old.clone()),
+        (lb.once(), old.clone()),
+        (lb.once(), backend("other")),
+        (lb.create(Terms::Balancer(HOUR)).unwrap(), Applicant::Balancer(name("lb-2"))),
+    ];
+
+    lb.remove("web");
+    for (invitation, applicant) in earlier {
+        assert_eq!(lb.ask(&invitation, &applicant), Some(Err(Refusal::Revoked)), "{applicant:?}");
+    }
+
+    // A new copy of the same list revokes nothing. Neither does a list that has shrunk with a deleted cluster key.
+    let later = lb.renewal("web");
+    for removals in [lb.removals.clone().unwrap(), Removals::default()] {
+        lb.issuer.set_removals(Arc::new(removals), lb.now);
+    }
+    lb.admit(&later, &old);
 }
 
 #[test]

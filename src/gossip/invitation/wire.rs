@@ -229,9 +229,11 @@ impl Refusal {
 
             Self::Expired(minutes) => (format!("it has expired {minutes} min ago"), INVITE_AGAIN.into()),
             Self::Newer => (format!("its response is {NEWER}"), format!("upgrade this machine, and {INVITE_AGAIN}")),
-            Self::Revoked => {
-                ("it was revoked by a command or by a change of the cluster keys".into(), INVITE_AGAIN.into())
-            }
+            Self::Revoked => (
+                "it was revoked by `scrimp invite --revoke`, by `scrimp remove`, or by a change of the cluster keys"
+                    .into(),
+                INVITE_AGAIN.into(),
+            ),
         }
     }
 }

@@ -9,7 +9,7 @@ use scrimp_replication::removals::SeenInvitations;
 use scrimp_sys::address::reachable_addresses;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::Node;
@@ -17,8 +17,8 @@ use crate::Node;
 /// Capacity of the channel for requests to create, list or revoke invitations.
 const REQUESTS_MAX: usize = 4;
 
-/// How long the creation of a reusable invitation waits for the list of removed backends to load. The invitation gets
-/// its generation number from that list, so that an earlier removal of a backend with the same name does not revoke it.
+/// How long the creation of an invitation waits for the list of removed backends to load. An earlier removal that
+/// arrives after the creation would revoke the invitation.
 const REMOVALS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval at which old reports of refused join attempts are removed from the status.
@@ -42,8 +42,8 @@ pub(super) fn serve(node: &mut Node, seen: SeenInvitations) -> mpsc::Sender<Invi
                 InvitationRequest::Create(terms, reply) => {
                     if let Terms::Reusable(name, ..) = &terms {
                         seen.add(name);
-                        let _ = timeout(REMOVALS_TIMEOUT, removals_known.cancelled()).await;
                     }
+                    let _ = timeout(REMOVALS_TIMEOUT, removals_known.cancelled()).await;
 
                     let addresses = bind.and_then(|bind| reachable_addresses(bind, &floating.get()).ok());
                     let invitation = inviter.create(terms, &addresses.unwrap_or_default());
@@ -61,17 +61,20 @@ pub(super) fn serve(node: &mut Node, seen: SeenInvitations) -> mpsc::Sender<Invi
     sender
 }
 
-/// Starts a task that refreshes the `Inviter`, which issues invitations, after each change of the cluster keys and
-/// every [`UPDATE_INTERVAL`].
+/// Starts a task that refreshes the `Inviter`, which issues invitations, after each change of the cluster keys or of
+/// the list of removed backends, and every [`UPDATE_INTERVAL`].
 fn update_inviter(node: &mut Node) {
     let inviter = Arc::clone(&node.gossip.inviter);
     let mut credentials = node.gossip.credentials.subscribe();
+    let mut removals = node.gossip.removals.subscribe();
 
     node.spawn_until_closed(async move {
         loop {
             inviter.update();
-            if let Ok(Err(_closed)) = timeout(UPDATE_INTERVAL, credentials.changed()).await {
-                break;
+            tokio::select! {
+                Ok(()) = credentials.changed() => {}
+                Ok(()) = removals.changed() => {}
+                () = sleep(UPDATE_INTERVAL) => {}
             }
         }
     });

@@ -41,6 +41,9 @@ If that machine is lost or was broken into, replace the key:
 scrimp then replaces the automatic certificates and revokes the old ones. Reusable invitations expire with the old key.
 Replace the machine's other secrets yourself: certificate files, and credentials for DNS, floating address and bucket.";
 
+const INVITATIONS_REVOKED: &str =
+    "All unused one-time invitations and renewals are revoked too, because the machine may have seen one.";
+
 const AFTER_A_BREAK_IN: &str = "\
 After a break-in, also replace the secrets of its applications and any credentials for the seed store, and end the
 sessions of its visitors. If the machine ever had the cluster key, as each balancer has, replace that key too.";
@@ -324,7 +327,7 @@ fn describe(name: &NodeName, revoked: &[&Pass]) -> Vec<String> {
              `scrimp remove {invitation}` revokes that invitation, and removes all machines that used it."
         )
     });
-    [first].into_iter().chain(still_valid).collect()
+    [first, INVITATIONS_REVOKED.to_owned()].into_iter().chain(still_valid).collect()
 }
 
 fn list<'a>(names: impl IntoIterator<Item = &'a NodeName>) -> String {

@@ -94,7 +94,11 @@ fn remove_under_load(settings: &str) {
     let traffic = Traffic::start(&addresses, Load { has_posts: false, slow_every: 100, ..Load::light() });
     traffic.wait_for(200);
     let start = Instant::now();
-    balancers[0].expect("remove bad", 0, &["removed bad", "confirmed it: lb-2", "After a break-in"]);
+    balancers[0].expect(
+        "remove bad",
+        0,
+        &["removed bad", "renewals are revoked", "confirmed it: lb-2", "After a break-in"],
+    );
     for lb in &balancers {
         lb.wait_json("/v1/apps", "one backend", |apps| ready(apps, "web") == 1);
     }

@@ -185,7 +185,7 @@ const PROMISES: &[(&str, &[&str])] = &[
         &["bad_dns_provider_is_named_and_changes_nothing", "domain_of_a_backend_gets_no_record"],
     ),
     (
-        "get another request or rejoin with its key, after `scrimp remove NAME` has exited with status 0",
+        "get another request or rejoin with its key or an earlier one-time invitation, after `scrimp remove NAME` has exited with status 0",
         &[
             "removal_under_load_loses_no_request_on_direct_paths",
             "removed_key_gets_no_tunnel",
