@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use scrimp_model::pass::{Credentials, Removals};
 use scrimp_offer::offering::Offering;
+use scrimp_report::balancers::BalancerState;
 use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::{Agent, Tunnels};
 use tokio::sync::watch;
@@ -23,7 +24,7 @@ impl Node {
         // process still has open connections, and must close those of a removed backend.
         let credentials = self.gossip.credentials.subscribe();
         let removals = self.gossip.removals.subscribe();
-        tokio::spawn(set_access_rules(Arc::clone(&self.gossip.tunnels), credentials, removals));
+        tokio::spawn(set_access_rules(Arc::clone(&self.gossip.tunnels), credentials, removals, self.balancers.own()));
     }
 
     /// Starts the backend's side of the tunnel, which dials the balancers and connects them to the applications of
@@ -42,15 +43,23 @@ impl Node {
 }
 
 /// Passes each change of the node's credentials or of the list of removed backends to `tunnels`, which closes the
-/// connections that are no longer allowed.
+/// connections that are no longer allowed. Also tells it when this balancer's `state` says that the list is loaded.
 async fn set_access_rules(
     tunnels: Arc<Tunnels>,
     mut credentials: watch::Receiver<Arc<Credentials>>,
     mut removals: watch::Receiver<Arc<Removals>>,
+    mut state: watch::Receiver<Arc<BalancerState>>,
 ) {
     loop {
+        // Read the flag before the list. It is set only after the list is loaded, so this order misses no removal.
+        let knows_removals = state.get_and_update().knows_removals;
         tunnels.set_access_rules(credentials.get_and_update(), removals.get_and_update());
+        if knows_removals {
+            tunnels.set_removals_known();
+        }
+
         tokio::select! {
+            Ok(()) = state.changed(), if !knows_removals => {}
             Ok(()) = credentials.changed() => {}
             Ok(()) = removals.changed() => {}
             else => return,

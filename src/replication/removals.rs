@@ -220,11 +220,11 @@ impl Trust {
     /// loaded that list since its start.
     #[must_use]
     pub fn new(removals: watch::Receiver<Arc<Removals>>, is_known: watch::Receiver<bool>) -> Self {
-        Self { removals, is_known, last: None, reported: None }
+        Self { removals, is_known, last: None, applied: None, reported: None }
     }
 
-    /// Closes the connections of `pools` to removed backends. Returns `roster` without the offers of these backends, or
-    /// without those of all invited backends while the list of removed backends is not loaded yet.
+    /// Closes the connections of `pools` to removed backends. Returns `roster` without the offers and roles of these
+    /// backends, or without those of all invited backends while the list of removed backends is not loaded yet.
     pub fn apply(&mut self, mut roster: Arc<Roster>, pools: &Pools) -> Arc<Roster> {
         // Read `is_known` first. It becomes true only after the list of removed backends is complete, so this order
         // misses no removal.
@@ -242,6 +242,8 @@ impl Trust {
         if roster.members.iter().any(is_barred) {
             for member in Arc::make_mut(&mut roster).members.iter_mut().filter(|member| is_barred(member)) {
                 member.offer = None;
+                // A member without a role counts as unverified, so `members` in the setting `clients` leaves it out.
+                member.role = None;
             }
         }
         roster
@@ -318,6 +320,34 @@ pub async fn follow_successor(
         pools.get().revoke(|pass| saved.revokes(pass));
         if let Some(notify) = &notify {
             notify();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use scrimp_model::app::Protocol;
+    use scrimp_model::invitation::Permissions;
+    use scrimp_model::member::Reach;
+    use scrimp_model::name::Port;
+    use scrimp_model::pool::PoolInputs;
+
+    use super::*;
+
+    #[test]
+    fn invited_backend_is_no_member_for_clients_until_the_removals_are_loaded() {
+        let address = "10.0.0.2:80".parse().unwrap();
+        let pass = Pass { permissions: Permissions::default(), ..Pass::clone(&scrimp_model::testing::backend().pass) };
+        let mut roster = Roster::of_one(address, Protocol::Tcp, Port::MIN, Reach::Answers);
+        roster.members[1].pass = Some(Arc::new(pass));
+
+        for is_known in [false, true] {
+            let mut trust = Trust::new(watch::channel(Arc::default()).1, watch::channel(is_known).1);
+            let usable = trust.apply(Arc::new(roster.clone()), &Pools::default());
+            let pools = Pools::default().next(&usable, &PoolInputs::default(), Instant::now());
+            assert_eq!(pools.members.contains(&address.ip()), is_known);
         }
     }
 }

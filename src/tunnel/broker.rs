@@ -19,7 +19,7 @@ use scrimp_model::alert::Harm;
 use scrimp_model::backend::drain::{Draining, Usage};
 use scrimp_model::backend::{Backend, BackendHealth, Lease};
 use scrimp_model::name::AppName;
-use scrimp_model::pass::Pass;
+use scrimp_model::pass::{Origin, Pass};
 use scrimp_model::pool::Pools;
 use scrimp_report::problem::{Alerting, Kind};
 use scrimp_report::{Availability, UseReport};
@@ -143,6 +143,7 @@ impl Broker {
         let mut watches = JoinSet::new();
         let mut watchers = HashMap::new();
         let mut report_at = None;
+        let mut knows_removals = false;
 
         loop {
             tokio::select! {
@@ -171,6 +172,7 @@ impl Broker {
                     watchers.remove(&task);
                 }
                 Ok(()) = self.pools.changed() => {}
+                () = self.tunnels.removals_known.cancelled(), if !knows_removals => knows_removals = true,
                 () = sleep_until(report_at) => {
                     report_at = None;
                     self.report(watchers.values());
@@ -206,8 +208,11 @@ impl Broker {
     /// learns nothing about the application.
     fn state(&self, pass: &Pass, app: &AppName) -> Availability {
         let pools = self.pools.get();
+        let may_be_removed = pass.origin != Origin::ClusterKey && !self.tunnels.removals_known.is_cancelled();
+
         match pools.internal.get(app) {
             _ if !pass.may_use(app) => Availability::NotAllowed,
+            _ if may_be_removed => Availability::NotReady,
             None if pools.is_provisional => Availability::NotReady,
             None => Availability::NotOffered,
             Some(pool) if pool.backends.is_empty() => Availability::NotReady,
@@ -227,6 +232,7 @@ impl Broker {
             let mut last = Vec::new();
             loop {
                 let is_stopping = self.stopping.is_cancelled();
+                let knows_removals = tunnels.removals_known.is_cancelled();
                 let states: Vec<Availability> = names.iter().map(|app| self.state(&pass, app)).collect();
                 if states != last {
                     wire::send_states(&mut stream, &states).await?;
@@ -236,6 +242,7 @@ impl Broker {
                 tokio::select! {
                     Ok(()) = self.pools.changed() => {}
                     () = self.stopping.cancelled(), if !is_stopping => {}
+                    () = tunnels.removals_known.cancelled(), if !knows_removals => {}
                     // The node never sends data on this connection, so any input, including EOF, means that it is
                     // finished.
                     _ = stream.fill_buf() => return Ok(()),

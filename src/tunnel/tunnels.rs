@@ -21,6 +21,7 @@ use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{MissedTickBehavior, timeout};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
@@ -60,6 +61,8 @@ pub struct Tunnels {
     shortage: Notify,
     /// Wakes the tasks in [`Tunnels::wait_until_revoked`] when the cluster keys or the list of removed backends change.
     restricted: Notify,
+    /// Cancelled by [`Tunnels::set_removals_known`].
+    pub(crate) removals_known: CancellationToken,
     /// The channel to the [`Broker`](crate::Broker). It is unset until the broker runs.
     pub(crate) broker: OnceLock<mpsc::Sender<(Accepted, Names)>>,
 }
@@ -312,6 +315,12 @@ impl Tunnels {
 
         state.rules = Some(rules);
         self.restricted.notify_waiters();
+    }
+
+    /// Lets invited backends connect to internal applications. Call it once [`Tunnels::set_access_rules`] has got the
+    /// loaded list of removed backends. Until then, any of them may have been removed while this balancer was stopped.
+    pub fn set_removals_known(&self) {
+        self.removals_known.cancel();
     }
 
     /// Closes all idle tunnel connections and rejects new ones, because a newer process has taken over. Connections in
