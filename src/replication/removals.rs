@@ -179,10 +179,12 @@ pub struct Handles {
 /// Starts the tasks that store the list of removed backends and exchange it with other balancers. Dropping the returned
 /// future stops the tasks. The future panics if one of them panics.
 pub fn start(inputs: &Inputs) -> (Handles, impl Future<Output = ()> + use<>) {
+    let saved_copy = saved(&inputs.locations.state);
+    let restored = matches!(saved_copy, Stored::Read(_)).then(|| inputs.gossip.removals.get());
     let ledger = Ledger {
         removals: inputs.gossip.removals.clone(),
         is_known: watch::Sender::new(inputs.balancers.own().get().knows_removals),
-        has_lost_copy: matches!(saved(&inputs.locations.state), Stored::Unreadable(_)),
+        has_lost_copy: matches!(saved_copy, Stored::Unreadable(_)),
         effect: Effect::default(),
         cluster: inputs.locations.cluster.clone(),
         credentials: inputs.gossip.credentials.subscribe(),
@@ -194,7 +196,7 @@ pub fn start(inputs: &Inputs) -> (Handles, impl Future<Output = ()> + use<>) {
     let peers = peers::start(&mut tasks, &inputs.gossip, &ledger, &stores);
     tasks.spawn(wait::run(inputs, &ledger, &peers, &stores));
 
-    let trust = Trust::new(ledger.removals.subscribe(), ledger.is_known.subscribe());
+    let trust = Trust { reported: restored, ..Trust::new(ledger.removals.subscribe(), ledger.is_known.subscribe()) };
     let invitations = SeenInvitations::default();
     let effect = ledger.effect.clone();
     let requests = command::serve(&mut tasks, inputs, ledger, peers, stores, invitations.clone());
@@ -211,7 +213,10 @@ pub struct Trust {
     is_known: watch::Receiver<bool>,
     /// The roster of the last call of [`Trust::apply`].
     last: Option<Arc<Roster>>,
-    /// The list of removed backends at the last call of [`Trust::newly_removed`].
+    /// The list of removed backends that the last call of [`Trust::apply`] has used. `None` until the list is loaded.
+    applied: Option<Arc<Removals>>,
+    /// The removals that [`Trust::newly_removed`] has returned, or that the previous process of this balancer knew.
+    /// `None` for a new balancer until it has loaded the list.
     reported: Option<Arc<Removals>>,
 }
 
@@ -230,6 +235,7 @@ impl Trust {
         // misses no removal.
         let is_known = self.is_known.get_and_update();
         let removals = self.removals.get_and_update();
+        self.applied = is_known.then(|| Arc::clone(&removals));
 
         let last = self.last.replace(Arc::clone(&roster));
         let dropped = last.as_ref().map(|last| dropped_passes(last, &roster)).unwrap_or_default();
@@ -249,13 +255,13 @@ impl Trust {
         roster
     }
 
-    /// Returns the names of the backends that were removed from the cluster since the last call. Removals that a
-    /// balancer loads at its start do not count as new.
+    /// Returns the names of the backends and reusable invitations whose removal [`Trust::apply`] has applied since the
+    /// last call. That includes the removals that this balancer has missed while it was stopped, but not those that a
+    /// new balancer loads at its start.
     pub fn newly_removed(&mut self) -> BTreeSet<NodeName> {
-        let removals = self.removals.get();
-        let baseline = self.is_known.get().then(|| Arc::clone(&removals));
+        let Some(removals) = self.applied.clone() else { return BTreeSet::new() };
 
-        match std::mem::replace(&mut self.reported, baseline) {
+        match self.reported.replace(Arc::clone(&removals)) {
             Some(last) if !Arc::ptr_eq(&last, &removals) => Arc::unwrap_or_clone(last).merge(&removals),
             _ => BTreeSet::new(),
         }

@@ -10,6 +10,7 @@
 
 mod inputs;
 mod publisher;
+mod removed;
 mod verdicts;
 mod warnings;
 

@@ -360,6 +360,65 @@ fn removal_of_a_reusable_line_hits_all_its_machines() {
     lb.expect("remove unused", 0, &[]);
 }
 
+/// Starts a backend for `gone.example` with `key`, drains it and stops it. The `balancers` then keep its route in
+/// maintenance for a week.
+fn leave_maintenance_behind(cluster: &Cluster, key: &Credentials, balancers: &[&Node]) {
+    let origin = Origin::named("gone");
+    let app = format!("gone:{},listen={},domain=gone.example", origin.port(), cluster.listen().port());
+    let mut backend = cluster.start("backend", "bad", "", &["--app", &app, "--key", &cluster.write_backend_key(key)]);
+    balancers.iter().for_each(|lb| lb.wait_ready_backends("gone", 1));
+
+    backend.expect("drain", 0, &[]);
+    backend.end();
+    for lb in balancers {
+        lb.wait_json("/v1/members", "it has left", |members| members.to_string().contains("\"left\""));
+        eventually("the maintenance begins", || lb.log().contains("is in maintenance"));
+        assert!(has_saved_route(cluster, lb));
+    }
+}
+
+fn has_saved_route(cluster: &Cluster, lb: &Node) -> bool {
+    fs::read_to_string(cluster.path(&format!("default.balancer.{}.routes", lb.name))).unwrap().contains("gone.example")
+}
+
+#[test]
+fn routes_of_a_removed_backend_end_on_a_balancer_that_was_stopped() {
+    let cluster = Cluster::new();
+    let start = |number| balancer(&cluster, number, "", &[]);
+    let [mut first, mut second] = [1, 2].map(start);
+    leave_maintenance_behind(&cluster, &cluster.invited("bad", &[]), &[&first, &second]);
+
+    second.end();
+    first.wait_alive(&["lb-1"]);
+    first.expect("remove bad", 0, &[]);
+    eventually("the route ends", || !has_saved_route(&cluster, &first));
+
+    // The seed store still has the route from the second balancer. A restart of the first must not bring it back.
+    first.end();
+    let balancers = [1, 2].map(start);
+    let _site = GoodAndBad::start(&cluster);
+    for lb in &balancers {
+        lb.wait_ready_backends("web", 1);
+        eventually("the route ends", || !has_saved_route(&cluster, lb));
+    }
+}
+
+#[test]
+fn routes_of_a_machine_end_with_its_reusable_invitation() {
+    let cluster = Cluster::new();
+    let mut lb = balancer(&cluster, 1, "", &[]);
+    let fleet = IssuedName { name: "fleet".parse().unwrap(), key: cluster.cluster_key().id(), generation: 0 };
+    let pass = Pass { origin: PassOrigin::Reusable(fleet), ..Pass::clone(&cluster.invited("bad", &[]).pass) };
+    leave_maintenance_behind(&cluster, &Credentials::invited(pass, &cluster.cluster_key()), &[&lb]);
+
+    // After a restart, the roster no longer says with which invitation the machine has joined.
+    lb.end();
+    lb = balancer(&cluster, 1, "", &[]);
+    assert!(has_saved_route(&cluster, &lb));
+    lb.expect("remove fleet --force", 0, &[]);
+    eventually("the route ends", || !has_saved_route(&cluster, &lb));
+}
+
 /// A cluster with the site `shop.test` at its first balancer, and a CA.
 struct Shop {
     cluster: Cluster,

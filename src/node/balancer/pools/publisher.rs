@@ -14,6 +14,7 @@ use scrimp_sys::time::cpu_time;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
+use super::removed::RemovedNodes;
 use crate::upgrade::check::Reached;
 
 /// The last line of the routes file if the file has all routes of the cluster. If the line is missing, the balancer
@@ -43,9 +44,10 @@ pub(crate) struct Publisher {
     /// Whether this balancer assumes that it knows all routes of the cluster: it has received them from its previous
     /// process or from the other balancers, or it has given up waiting for them.
     pub(super) has_routes: bool,
-    /// The nodes that were removed from the cluster and have offered no applications since. Their routes are ignored if
-    /// another balancer, which has missed the removal, still sends them.
-    removed: BTreeSet<NodeName>,
+    removed: RemovedNodes,
+    removed_file: StateFile,
+    /// The content of `removed_file`.
+    saved_removed: String,
     /// The start of this process on the monotonic and on the wall clock, to convert the times in saved routes between
     /// the two.
     start: (Instant, SystemTime),
@@ -77,6 +79,9 @@ impl Publisher {
         let routes_file = state.file("routes");
         let routes_in_file = routes_file.load_lines(is_routes_line);
 
+        let removed_file = state.file("removed-nodes");
+        let saved_removed = removed_file.load_lines(RemovedNodes::is_line);
+
         // If the old process has handed over no routes in an upgrade, use the routes file: that process may have
         // learned and saved routes after the upgrade began.
         let inherited_routes = inherited_routes.filter(|text| !text.is_empty());
@@ -103,7 +108,9 @@ impl Publisher {
             saved_routes: inherited_routes.unwrap_or(routes_in_file),
             known_routes,
             has_routes,
-            removed: BTreeSet::new(),
+            removed: RemovedNodes::parse(&saved_removed),
+            removed_file,
+            saved_removed,
             start: (Instant::now(), SystemTime::now()),
             required: None,
         };
@@ -157,8 +164,8 @@ impl Publisher {
             may_lack_routes || self.known_routes.has_unread() || Instant::now() < self.elects_at();
         inputs.votes.is_upgrade = self.has_inherited_routes && last.is_provisional;
 
-        self.track_removed(&roster, &inputs);
-        let removed = self.removed.clone();
+        inputs.removed = self.track_removed(&inputs.removed, &roster, &last);
+        let removed = self.removed.names.clone();
         let tunnels = Arc::clone(&inputs.tunnels);
 
         // Compute on a blocking thread, so that large offers do not delay the probes, the failover and the admin API.
@@ -209,14 +216,18 @@ impl Publisher {
         texts
     }
 
-    /// Updates the set of nodes that were removed from the cluster: forgets those that offer applications again, and
-    /// adds the newly removed ones.
-    fn track_removed(&mut self, roster: &Roster, inputs: &PoolInputs) {
-        let has_offer = |name: &NodeName| {
-            roster.members.iter().any(|member| member.name.as_ref() == Some(name) && member.offer.is_some())
-        };
-        self.removed.retain(|name| !has_offer(name));
-        self.removed.extend(inputs.removed.iter().cloned());
+    /// Updates and saves which nodes are removed. `names` are the nodes and reusable invitations that were removed since
+    /// the `last` pools. Returns them, together with the nodes of these invitations.
+    fn track_removed(&mut self, names: &BTreeSet<NodeName>, roster: &Roster, last: &Pools) -> BTreeSet<NodeName> {
+        let removed = self.removed.remove(names, roster);
+        self.removed.observe(roster, last);
+
+        let text = self.removed.to_string();
+        if text != self.saved_removed {
+            self.removed_file.write(&text);
+            self.saved_removed = text;
+        }
+        removed
     }
 
     /// Saves the loopback aliases and the `routes` of the `next` pools to disk if they have changed, and then publishes
