@@ -41,6 +41,7 @@
 //! - `mesh`: balancers hand out the key with which backends talk to each other.
 //! - `updates`: filters what one member says about another, which is unverified.
 //! - `hints`: limits how many unverified members a backend can add.
+//! - `reusable`: limits how many backends one reusable invitation can add.
 //! - `keys`: key rotation and removals. A node without an accepted key leaves the roster at once.
 //!
 //! Messages on behalf of other crates:
@@ -73,6 +74,7 @@ mod leave;
 mod mesh;
 mod publish;
 mod records;
+mod reusable;
 mod route;
 mod spares;
 mod swim;
@@ -429,6 +431,7 @@ pub(crate) struct Core {
     mesh: Mesh,
     greetings: Greetings,
     hints: Hints,
+    reusable_keys: reusable::ReusableKeys,
 
     key_problems: KeyProblems,
     clocks: Clocks,
@@ -489,6 +492,7 @@ impl Core {
             mesh: Mesh::default(),
             greetings: Greetings::default(),
             hints: Hints::default(),
+            reusable_keys: reusable::ReusableKeys::default(),
 
             key_problems: KeyProblems::default(),
             clocks: Clocks::new(started),

@@ -141,6 +141,8 @@ pub(crate) enum Refusal {
     Removed,
     /// The cluster key from which the backend's key is derived was deleted.
     KeyDeleted,
+    /// The balancer knows too many other backends that have joined with the same reusable invitation.
+    InvitationFull,
 }
 
 impl Message<'_> {
@@ -169,6 +171,7 @@ impl Message<'_> {
             Self::PassRequest => 49,
             Self::Refused(Refusal::Removed) => 50,
             Self::Refused(Refusal::KeyDeleted) => 51,
+            Self::Refused(Refusal::InvitationFull) => 54,
             Self::Mesh(_) => 52,
             Self::MeshAck(_) => 53,
         }
@@ -260,6 +263,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<(Stamp, Message<'_>)> {
         49 => Message::PassRequest,
         50 => Message::Refused(Refusal::Removed),
         51 => Message::Refused(Refusal::KeyDeleted),
+        54 => Message::Refused(Refusal::InvitationFull),
         52 => Message::Mesh(bytes),
         53 if bytes.len() >= 4 => Message::MeshAck(bytes.get_u32()),
         _ => return None,

@@ -12,6 +12,7 @@ use scrimp_model::pass::{Credentials, Removals};
 use scrimp_report::problem::Problem;
 use scrimp_report::{KeyReport, MemberKeys};
 
+use super::reusable::INVITATION_KEYS_MAX;
 use super::trust::PeerTrust;
 use super::{Core, Effect, Identity, Message, NodeId, Peer, Stamp, Timer};
 use crate::keyring::{Keyring, Sender};
@@ -201,6 +202,15 @@ impl Core {
             Refusal::KeyDeleted => {
                 Problem::new("key", format!("the balancer at {by} no longer accepts the key of this node"))
                     .with_remedy(renew)
+            }
+            Refusal::InvitationFull => {
+                let text = format!(
+                    "the balancer at {by} has seen {INVITATION_KEYS_MAX} other machines with this node's reusable \
+                     invitation within a day"
+                );
+                Problem::new("key", text).with_remedy(
+                    "join with another invitation. If this one has leaked, revoke it with `scrimp remove` on a balancer",
+                )
             }
         });
 

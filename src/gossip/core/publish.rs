@@ -111,6 +111,7 @@ impl Core {
 
         let taken = self.taken_member_keys(&entries);
         self.forget_peers(now, &entries, &taken);
+        self.forget_reusable_keys();
 
         let mut members = self.update_members(self.wall_time(now), &entries, &taken);
         hide_former_runs(&mut members);

@@ -2,9 +2,10 @@
 
 use bytes::BufMut as _;
 use foca::{Codec as _, State};
-use scrimp_model::pass::PassDigest;
+use scrimp_model::pass::{Origin, Pass, PassDigest};
 
 use super::hints::{BALANCER_HINTS_MAX, ENTRIES_PER_NODE_MAX, HINTS_PER_PASS_MAX};
+use super::reusable::INVITATION_KEYS_MAX;
 use super::tests::{ME, balancer, identity, introduce, packet, receive, record_of, roster};
 use super::*;
 use crate::keyring::samples;
@@ -25,9 +26,18 @@ struct Backend {
 
 impl Backend {
     fn new(number: u8) -> Self {
-        let pass = Arc::clone(&samples::invited(&format!("n{number}"), 1).pass);
-        let secret = RunSecret([number; 16]);
-        let id = Identity { node: secret.node(), pass: Some(pass.digest()), ..identity(number.into(), 1) };
+        Self::with_pass(number.into(), RunSecret([number; 16]), &samples::invited(&format!("n{number}"), 1).pass)
+    }
+
+    /// Creates a backend that has joined with the reusable invitation of this name.
+    fn of_invitation(number: u32, invitation: &str) -> Self {
+        let origin = Origin::Reusable(samples::invited(invitation, 1).pass.node.clone());
+        let pass = Pass { origin, ..Pass::clone(&samples::invited(&format!("n{number}"), 1).pass) };
+        Self::with_pass(number, RunSecret(u128::from(number).to_be_bytes()), &pass)
+    }
+
+    fn with_pass(number: u32, secret: RunSecret, pass: &Pass) -> Self {
+        let id = Identity { node: secret.node(), pass: Some(pass.digest()), ..identity(number, 1) };
         let sender = Sender::Invited(pass.digest(), samples::keys(&[1])[0].id());
         Self { id, from: id.addr, sender, proof: [&secret.0[..], &pass.encode()].concat() }
     }
@@ -92,6 +102,27 @@ fn entries_of_one_node_id_count_towards_the_limit_of_members() {
 
     let refused = lies.chunks(32).filter(|lies| introduce(&mut core, now, faulty, lies).is_err()).count();
     assert!(refused > 0 && entries(&core) <= MEMBERS_MAX, "{} entries", entries(&core));
+}
+
+#[test]
+fn keys_of_one_reusable_invitation_crowd_out_nobody() {
+    let now = Instant::now();
+    let mut core = balancer(now);
+    let is_admitted = |core: &mut Core, now: Instant, backend: Backend| {
+        backend.send(core, now, Message::Pass(&backend.proof));
+        core.peers.contains_key(&backend.id.node)
+    };
+
+    let numbers = (1000..).take(INVITATION_KEYS_MAX + 10);
+    let admitted = numbers.filter(|number| is_admitted(&mut core, now, Backend::of_invitation(*number, "stolen")));
+    assert_eq!(admitted.count(), INVITATION_KEYS_MAX);
+    assert!(is_admitted(&mut core, now, Backend::of_invitation(10, "other")));
+    assert!(is_admitted(&mut core, now, Backend::new(11)));
+
+    // These backends have never become members, so the balancer forgets them after a minute.
+    let later = now + Duration::from_secs(120);
+    core.publish(later);
+    assert!(is_admitted(&mut core, later, Backend::of_invitation(12, "stolen")));
 }
 
 #[test]

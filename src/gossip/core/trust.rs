@@ -236,6 +236,11 @@ impl Core {
         if !self.has_room_for_peer(stamp.node) {
             return Err(Dropped::Excess);
         }
+        if !self.reusable_keys.try_add(digest, &pass) {
+            self.send_sealed(plain(from), stamp.node, sender.reply_seal(), Message::Refused(Refusal::InvitationFull));
+            return Ok(());
+        }
+
         self.limit_runs(digest);
         self.admit(now, from, sender, stamp, pass);
         Ok(())

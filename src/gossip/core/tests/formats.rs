@@ -259,6 +259,7 @@ fn format_of_datagrams() {
         Message::PassRequest,
         Message::Refused(Refusal::Removed),
         Message::Refused(Refusal::KeyDeleted),
+        Message::Refused(Refusal::InvitationFull),
         Message::MeshAck(12),
         Message::Index(Topic::Routes, [11; 16]),
     ];
