@@ -10,6 +10,7 @@ mod offers;
 mod processor;
 mod promises;
 mod removals;
+mod removed_machine;
 mod renewal;
 mod replay;
 mod workers;

@@ -189,6 +189,9 @@ const PROMISES: &[(&str, &[&str])] = &[
         &[
             "removal_under_load_loses_no_request_on_direct_paths",
             "removed_key_gets_no_tunnel",
+            "removal_ends_the_renewal_of_another_balancer",
+            "removed_machine_gets_nothing_after_random_histories",
+            "starting_balancer_keeps_invited_backends_from_the_database",
             "remove_fails_while_nginx_keeps_the_old_file",
             "remove_waits_for_the_old_workers_of_nginx",
             "remove_fails_while_nginx_runs_without_scrimp",
