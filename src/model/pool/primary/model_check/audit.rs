@@ -93,14 +93,21 @@ impl Cluster {
     pub(super) fn audit_start(&mut self, balancer: usize) {
         // Exemption 1: a balancer that has never met the other one does not wait for it.
         let decision = &self.balancers[balancer].decision;
-        self.audit.is_apart[balancer] = decision.term > 0 && !decision.has_met_peer;
+        if decision.term > 0 && !decision.has_met_peer {
+            self.audit.is_apart = [true; BALANCERS];
+        } else {
+            self.audit.is_apart[balancer] = false;
+        }
     }
 
     /// Audits the `decision` of a balancer to begin a term, before it takes effect.
     pub(super) fn audit_new_term(&mut self, balancer: usize, decision: &Decision) {
+        // Both balancers can begin the same term. That is one choice.
         let choice = (decision.term, decision.primary);
+        let is_repeated = choice == self.audit.last_choice && self.knows_last_choice(1 - balancer);
+
         if let Some(machine) = decision.primary
-            && choice != self.audit.last_choice
+            && !is_repeated
         {
             self.audit_machine(balancer, machine);
             self.audit.last_choice = choice;
@@ -113,7 +120,7 @@ impl Cluster {
             self.audit.is_apart = [true; BALANCERS];
         }
 
-        let used = [0, 1].map(|at| self.balancers[at].decision.used.filter(|used| self.are_connected(at, *used)));
+        let used = [0, 1].map(|at| self.machine_used_by(at));
 
         // Exemption 1: the balancers cannot reach each other.
         let are_apart = self.audit.is_apart.contains(&true);
@@ -125,6 +132,11 @@ impl Cluster {
             if let Some(machine) = machine
                 && self.audit.newest != Some(machine)
             {
+                // Exemption 1: after a partition, a balancer uses a standby until its new offer arrives.
+                if are_apart && self.machines[machine].offer.standby_term.is_some() {
+                    return self.conclude(Outcome::Exempt);
+                }
+
                 self.audit_machine(balancer, machine);
                 self.audit.newest = Some(machine);
 
@@ -142,6 +154,13 @@ impl Cluster {
                 self.audit.fork = self.audit.fork.max(fork);
             }
         }
+    }
+
+    /// Returns the machine to which a new connection at `balancer` leads, or `None` if that connection fails.
+    fn machine_used_by(&self, balancer: usize) -> Option<usize> {
+        let machine = self.balancers[balancer].decision.used?;
+        let has_offer = self.balancers[balancer].inputs.offers[machine].is_some();
+        (has_offer && self.are_connected(balancer, machine)).then_some(machine)
     }
 
     /// Audits that a balancer chooses or uses `machine`.
