@@ -272,7 +272,9 @@ fn worker_that_is_deleted_on_its_last_machine_is_not_missed() {
     retired.end();
     wait_for_worker(&lb, &["running", "left"]);
 
-    fs::write(&last.config, fs::read_to_string(&last.config).unwrap().replace(WORKER, "")).unwrap();
+    // A backend must offer something, so replace the worker with an application.
+    let app = format!("[[app]]\nname = 'web'\nport = {}\nlisten = {}\n", site.origin.port(), site.listen.port());
+    fs::write(&last.config, fs::read_to_string(&last.config).unwrap().replace(WORKER, &app)).unwrap();
     last.expect("reload", 0, &[]);
     wait_for_worker(&lb, &["left"]);
     lb.wait_no_problem();
