@@ -522,6 +522,10 @@ impl Core {
                 Evidence::Seen => seen_if(last.has_responded),
                 other => other,
             },
+            Some(page @ Awaited::Page(_)) => match alert.subject.awaited().map(|site| view.evidence_of(&site)) {
+                Some(Evidence::Retired) => Evidence::Retired,
+                _ => view.evidence_of(&page),
+            },
             // A certificate is needed as long as a route has its name. Without an outage, a route ends only if the user
             // changes its site.
             Some(certificate @ Awaited::Certificate(_)) if !view.evidence.contains_key(&certificate) => {
@@ -536,7 +540,9 @@ impl Core {
     /// Whether `alert` waits for a site that has an outage now. The site's lesser problems may disappear during the
     /// outage, and their alerts must not be resolved because of that.
     fn is_hidden_by_outage(&self, alert: &Alert) -> bool {
-        let Some(Awaited::Site(name) | Awaited::Response(name)) = alert.awaited() else { return false };
+        let site = alert.subject.awaited().or_else(|| alert.awaited());
+        let Some(Awaited::Site(name)) = site else { return false };
+
         let mut outages = self.ongoing.keys().filter(|other| other.is_outage());
         outages.any(|other| matches!(other, Subject::Site(site, _) if *site == name))
     }

@@ -152,6 +152,7 @@ fn unresolved(alert: &Alert) -> Problem {
     let cause = match alert.awaited() {
         Some(Awaited::Site(site)) => format!("{site} has no backend"),
         Some(Awaited::Response(_)) => "it has responded to no request since".to_owned(),
+        Some(Awaited::Page(page)) => format!("{page} has not worked since"),
         Some(Awaited::Worker(name, node)) => format!("no machine runs the worker {name}, as {node} did"),
         Some(Awaited::Backend(node)) => format!("{node} is gone"),
         Some(Awaited::Certificate(_)) => "it has not been issued".to_owned(),
@@ -281,7 +282,8 @@ impl Driver {
 
         let Inputs { roster, pools, certificates, .. } = &self.inputs;
         let certificates = certificates.as_ref().map(|reports| reports.get().to_vec()).unwrap_or_default();
-        evidence::collect(&roster.get(), &pools.get(), &certificates, Instant::now())
+        let alerts = self.core.state().ledger.alerts();
+        evidence::collect(alerts, &roster.get(), &pools.get(), &certificates, Instant::now())
     }
 
     fn start_post(&mut self, message: Message, Webhook { url, format }: Webhook) {

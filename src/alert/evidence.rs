@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use scrimp_model::alert::Awaited;
+use scrimp_model::alert::{Alert, Awaited, PageName, Subject};
 use scrimp_model::member::Roster;
-use scrimp_model::pool::{Pools, WorkerFate};
+use scrimp_model::pool::{Pools, Route, WorkerFate};
 use scrimp_report::{CertificateReport, CertificateState};
 
 /// Maximum age of a response that counts for [`Awaited::Response`]. The problem that such an alert is about needs a minute
@@ -23,8 +23,10 @@ pub(crate) enum Evidence {
     Retired,
 }
 
-/// Returns the evidence about each site, backend, worker and automatic certificate that this balancer knows.
+/// Returns the evidence about each site, backend, worker and automatic certificate that this balancer knows, and about
+/// the pages that `alerts` wait for.
 pub(crate) fn collect(
+    alerts: &[Alert],
     roster: &Roster,
     pools: &Pools,
     certificates: &[CertificateReport],
@@ -41,6 +43,15 @@ pub(crate) fn collect(
             all.insert(Awaited::Response(name.clone().into()), Evidence::Seen);
         }
         all.insert(Awaited::Site(name.into()), Evidence::Seen);
+    }
+
+    for alert in alerts {
+        if let (Subject::Site(site, _), Some(Awaited::Page(page))) = (&alert.subject, alert.awaited()) {
+            let site = site.to_string();
+            if pools.routes.iter().any(|route| route.site_name() == site && has_worked(route, &page)) {
+                all.insert(Awaited::Page(page), Evidence::Seen);
+            }
+        }
     }
 
     let running = roster.members.iter().filter(|member| member.is_running() && member.offer.is_some());
@@ -62,4 +73,18 @@ pub(crate) fn collect(
     }
 
     all
+}
+
+/// Whether the application of `route` has served `page` since this process started, and since an alarm about that page
+/// last timed out.
+fn has_worked(route: &Route, page: &PageName) -> bool {
+    let (Some(backend), Some((method, host, path))) = (route.pool.backends.first(), page.parts()) else { return false };
+    let paths = backend.load.app().good_paths();
+
+    // The cache has the path as the application gets it, so perhaps after `strip-path`, and with a `?` for any query.
+    let stripped = path.strip_prefix(route.path.as_str().trim_end_matches('/')).unwrap_or(path);
+    let stripped = if stripped.is_empty() { "/" } else { stripped };
+    let mut lines =
+        [path, stripped].into_iter().flat_map(|path| ["", "?"].map(|query| format!("{method} {path}{query}")));
+    lines.any(|line| paths.contains(paths.hash(host.as_bytes(), line.as_bytes())))
 }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
+use scrimp_model::alert::PageName;
 use scrimp_model::backend::{AppLoad, ClientBucket, Incident, IncidentKind, PathHash};
 use scrimp_model::name::{AppName, NodeName};
 use scrimp_model::outlier::{SECTIONS_MAX, Symptom};
@@ -49,7 +50,7 @@ impl Alarms {
             return;
         }
 
-        let symptom = Symptom::PageFails(format!("{method} {page} keeps failing"));
+        let symptom = Symptom::PageFails(format!("{method} {page} keeps failing"), PageName::of(method, page));
         let backend = (app.clone(), endpoint.node_name.clone());
         let mut alarm = match alarms.remove(path) {
             Some(alarm) => Alarm { backend, symptom, failed_at: now, ..alarm },
@@ -93,7 +94,15 @@ impl Alarms {
             // requests notice a recovery at once, while an alarm, which counts visitors' failures, would keep reporting
             // the problem for longer.
             alarms.retain(|_, alarm| symptoms.iter().all(|(backend, _)| *backend != alarm.backend));
-            alarms.retain(|path, alarm| alarm.update(site.good_paths().take_successes(*path), now));
+            alarms.retain(|path, alarm| {
+                let is_kept = alarm.update(site.good_paths().take_successes(*path), now);
+
+                // An alarm that times out is no recovery. The path's alert must wait for a request that succeeds.
+                if !is_kept && alarm.is_raised && !alarm.clients.is_empty() {
+                    site.good_paths().forget(*path);
+                }
+                is_kept
+            });
 
             // Forget a site if this table holds the last `Arc` of it, which means that the site has no backends left.
             !alarms.is_empty() && Arc::strong_count(site) > 1

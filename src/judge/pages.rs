@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use scrimp_model::alert::PageName;
 use scrimp_model::backend::Section;
 use scrimp_model::outlier::{Outlier, SECTIONS_MAX, Severity, Symptom};
 use scrimp_model::smoke::{Page, PageResult, SmokeTest};
@@ -63,13 +64,13 @@ impl Entry {
     fn symptom(&self) -> Option<Symptom> {
         let (count, result) = self.failures.as_ref()?;
         let timed_out = matches!(result, PageResult::TimedOut(_));
-        let symptom = match (timed_out, self.page.is_smoke_test()) {
-            (false, _) if *count < FAILURES_ALONE => return None,
-            (_, false) => Symptom::PageFails,
-            (false, true) => Symptom::SmokeTestFails,
-            (true, true) => Symptom::SmokeTestHangs,
-        };
-        Some(symptom(format!("GET {} {result}", self.page)))
+        let text = format!("GET {} {result}", self.page);
+        match (timed_out, self.page.is_smoke_test()) {
+            (false, _) if *count < FAILURES_ALONE => None,
+            (_, false) => Some(Symptom::PageFails(text, PageName::of("GET", &self.page))),
+            (false, true) => Some(Symptom::SmokeTestFails(text)),
+            (true, true) => Some(Symptom::SmokeTestHangs(text)),
+        }
     }
 }
 
@@ -102,7 +103,9 @@ impl Pages {
         self.0.retain(|key, entry| match key {
             _ if entry.reason.is_none() => now < entry.rests_until,
             PageKey::SmokeTest(_) => test.pages.contains(&entry.page),
-            PageKey::Visited(_) => entry.broken.is_some() || now < entry.reported + ALARM_TIME_MAX,
+            PageKey::Visited(_) => {
+                entry.broken.is_some() || entry.symptom().is_some() || now < entry.reported + ALARM_TIME_MAX
+            }
         });
     }
 

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::document::digest_of;
 use crate::member::NodeId;
 use crate::name::{NodeName, ProgramName};
+use crate::smoke::Page;
 
 /// Maximum number of alerts in a ledger. With the other limits, an [`AlertState`] has about 30 KiB of JSON.
 pub const ALERTS_MAX: usize = 24;
@@ -177,6 +178,8 @@ pub enum Awaited {
     Site(SiteName),
     /// A backend of the site has responded to a request since the problem was last seen.
     Response(SiteName),
+    /// A request for this page of the alert's site has succeeded.
+    Page(PageName),
     /// The worker runs on this machine, or on one that has replaced it.
     Worker(ProgramName, NodeName),
     /// The machine runs, and its offer has arrived.
@@ -187,6 +190,27 @@ pub enum Awaited {
     Balancer(NodeName),
     /// A balancer runs that would find the problem: this one, which has found it, or another that has, or a new one.
     Observer(NodeName),
+}
+
+/// The method, host and path of a page, such as `POST shop.example/cart`.
+pub type PageName = Line<130>;
+
+impl PageName {
+    /// Returns the name of a visitor's `page`. `None` for a smoke test, and if a line cannot hold the name unchanged.
+    #[must_use]
+    pub fn of(method: &str, page: &Page) -> Option<Self> {
+        let text = format!("{method} {}{}", page.host.as_ref()?, page.path);
+        let name = Self::from(text.clone());
+        (name.0 == text && text.is_ascii()).then_some(name)
+    }
+
+    /// Returns the method, the host and the path. `None` if the name is malformed.
+    #[must_use]
+    pub fn parts(&self) -> Option<(&str, &str, &str)> {
+        let (method, url) = self.0.split_once(' ')?;
+        let (host, path) = url.split_at(url.find('/')?);
+        Some((method, host, path))
+    }
 }
 
 impl Awaited {

@@ -9,6 +9,7 @@ use std::time::Instant;
 
 pub use split::{SECTIONS_MAX, Split, SplitRequest};
 
+use crate::alert::PageName;
 use crate::name::{AppName, NodeName};
 use crate::pool::EndpointKey;
 
@@ -68,6 +69,6 @@ pub enum Symptom {
     },
     /// A page of the smoke test gets no response.
     SmokeTestHangs(String),
-    /// A path that used to work fails, or gets no response.
-    PageFails(String),
+    /// A path that used to work fails, or gets no response. Holds the description, and the page if it has a name.
+    PageFails(String, Option<PageName>),
 }

@@ -281,7 +281,7 @@ impl Site<'_> {
         let (kind, text, remedy) = match symptom {
             Symptom::SmokeTestFails(page) => (APP_ERRORS, format!("is failing: {page}"), read_log),
             Symptom::SmokeTestHangs(page) => (APP_ERRORS, format!("does not respond in time: {page}"), read_log),
-            Symptom::PageFails(page) => (PAGE_ERRORS, format!("is failing: {page}"), read_log),
+            Symptom::PageFails(page, _) => (PAGE_ERRORS, format!("is failing: {page}"), read_log),
             Symptom::Full { percent, has_challenge } => {
                 let remedy = match has_challenge {
                     true => "if these clients are not crawlers, add a backend or raise `connections`",
@@ -296,7 +296,11 @@ impl Site<'_> {
             ),
         };
 
-        (kind, self.problem(format!("{self} {text}")).with_remedy(remedy))
+        let problem = self.problem(format!("{self} {text}")).with_remedy(remedy);
+        match symptom {
+            Symptom::PageFails(_, Some(page)) => (kind, problem.awaits(Awaited::Page(page.clone()))),
+            _ => (kind, problem),
+        }
     }
 }
 

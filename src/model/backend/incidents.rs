@@ -173,6 +173,13 @@ impl GoodPaths {
         slot.load(Ordering::Relaxed) & !COUNT_BITS == tag
     }
 
+    /// Removes the path from this cache, until a request for it succeeds again.
+    pub fn forget(&self, path: PathHash) {
+        if self.contains(path) {
+            self.slot(path).0.store(0, Ordering::Relaxed);
+        }
+    }
+
     /// Returns and resets the number of successful responses for `path`. The count saturates at 65,535.
     pub fn take_successes(&self, path: PathHash) -> u32 {
         let (slot, tag) = self.slot(path);

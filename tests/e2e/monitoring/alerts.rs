@@ -1,7 +1,8 @@
 //! Alerts to a webhook, and the heartbeat. The simulations in `src/alert` cover each moment and long times.
 
 use std::fs;
-use std::net::{SocketAddr, TcpListener};
+use std::io::Write as _;
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -11,7 +12,9 @@ use serde_json::{Value, json};
 use support::node::{Cluster, Node, Successor, http_get, run};
 use support::recorder::{Gate, Recorder, Step};
 use support::tls::{self, Authority};
-use support::{Message, Origin, PATIENCE, Running, eventually, eventually_within, free_port, require};
+use support::{
+    Message, Origin, PATIENCE, Running, eventually, eventually_within, free_port, read_all, require, until_within,
+};
 
 /// The secret part of each URL.
 const SECRET: &str = "s3cr3t-topic";
@@ -298,6 +301,45 @@ fn status_shows_an_alert_without_recovery_until_the_user_ends_it() {
     lb.expect(command, 0, &["has ended"]);
     lb.wait_no_problem();
     lb.expect(command, 1, &["no alert"]);
+}
+
+#[test]
+#[ignore = "long: a page must fail for 30 s, and a new process holds old alerts back for 11 s"]
+fn failing_page_recovers_only_when_it_works() {
+    let site = AlertingCluster::new();
+    let cart_status = Arc::new(AtomicU16::new(200));
+    let shared = Arc::clone(&cart_status);
+    let origin = Origin::http(move |request| {
+        let status = if request.line.starts_with("POST") { shared.load(Ordering::SeqCst) } else { 200 };
+        Some(format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n").into_bytes())
+    });
+    let post_until = |count: usize| {
+        until_within("the next message", PATIENCE * 4, || {
+            let mut client = TcpStream::connect(site.listen).unwrap();
+            client
+                .write_all(b"POST /cart HTTP/1.1\r\nhost: shop.test\r\ncontent-length: 0\r\nconnection: close\r\n\r\n")
+                .unwrap();
+            read_all(&client).unwrap();
+            site.hook.told(WEB).len() >= count
+        });
+    };
+
+    let mut lb = site.balancer("lb1");
+    let _backend = site.backend("web1", &origin);
+    lb.wait_ready_backends("web", 1);
+    (0..5).for_each(|_| post_until(0));
+    cart_status.store(500, Ordering::SeqCst);
+    post_until(1);
+    site.wait_noted(&lb);
+
+    lb.kill();
+    let lb = site.balancer("lb1");
+    lb.wait_ready_backends("web", 1);
+    lb.wait_problem(&["is still open: POST shop.test/cart has not worked since"]);
+
+    cart_status.store(200, Ordering::SeqCst);
+    post_until(2);
+    site.hook.expect(WEB, &["lb1 problem", "lb1 resolved"]);
 }
 
 #[test]
