@@ -58,6 +58,8 @@ fn assert_absent(sources: &[(String, String)], names: &[&str]) {
     for (file, code) in sources {
         for (index, line) in code.lines().enumerate() {
             let line = line.split("//").next().unwrap_or_default();
+            // These names of fields and methods only begin like the keyword `.await`.
+            let line = line.replace(".awaited", "").replace(".awaits", "");
             let here = names.iter().filter(|name| line.contains(**name));
             found.extend(here.map(|name| format!("src/{file}:{} uses {name}", index + 1)));
         }
