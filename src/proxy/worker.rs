@@ -43,6 +43,10 @@ const DRAIN_IDLE: Duration = Duration::from_secs(1);
 /// attack.
 const CROWD_ADDRESSES: usize = 64;
 
+/// An address with at least this many connections is treated as a flood while connection slots are short. A browser
+/// opens six for each host.
+const FLOOD_CONNECTIONS: usize = 128;
+
 /// The state that all tasks of one worker share.
 pub(super) struct Worker {
     pub(super) shared: Arc<Shared>,
@@ -186,7 +190,7 @@ impl Worker {
 
     /// Finds a slot for a client from `address`: a free one, or else by evicting an idle client, or else by evicting a
     /// client of the address with the most connections. Busy clients are evicted only if the new client `has_waited`,
-    /// or if no client is idle.
+    /// if no client is idle, or if they belong to a flood.
     pub(super) fn find_slot(&self, address: Option<IpAddr>, has_waited: bool) -> Option<Slot> {
         let admission = &self.shared.admission;
         if let Some(slot) = Slot::take(admission, address) {
@@ -195,7 +199,8 @@ impl Worker {
 
         if !self.close_idle() {
             let may_evict_busy = has_waited || self.idle_clients.is_empty();
-            if !may_evict_busy || !admission.clients.evict_from_busiest(address) {
+            let count_min = if may_evict_busy { 0 } else { FLOOD_CONNECTIONS };
+            if !admission.clients.evict_from_busiest(address, count_min) {
                 return None;
             }
             self.shared.counters.connections_ended.inc();

@@ -125,9 +125,9 @@ impl Clients {
     }
 
     /// Evicts a connection of the address with the most connections, to make room for a client at `newcomer`. Returns
-    /// `false` if no address has enough connections for that (see [`Hosts::is_evictable`]).
-    pub(crate) fn evict_from_busiest(&self, newcomer: Option<IpAddr>) -> bool {
-        let Some(task) = self.0.lock().take_one_of_busiest(newcomer) else { return false };
+    /// `false` if that address has fewer than `count_min` connections, or too few for [`Hosts::is_evictable`].
+    pub(crate) fn evict_from_busiest(&self, newcomer: Option<IpAddr>, count_min: usize) -> bool {
+        let Some(task) = self.0.lock().take_one_of_busiest(newcomer, count_min) else { return false };
         task.abort();
         true
     }
@@ -181,7 +181,7 @@ impl Table {
 
     /// Samples the connections, marks one of the busiest address as evicted, and returns its task for the caller to
     /// abort.
-    fn take_one_of_busiest(&mut self, newcomer: Option<IpAddr>) -> Option<AbortHandle> {
+    fn take_one_of_busiest(&mut self, newcomer: Option<IpAddr>, count_min: usize) -> Option<AbortHandle> {
         let length = self.slots.len();
         let draw = |number| if length <= DRAWS { number } else { fastrand::usize(..length) };
         let drawn = (0..length.min(DRAWS)).map(draw).filter_map(|at| {
@@ -191,7 +191,7 @@ impl Table {
         let (most, at) = drawn.max()?;
 
         let newcomer = newcomer.map_or(0, |address| self.hosts.count(address));
-        if !Hosts::is_evictable(most, length - self.free.len(), newcomer) {
+        if most < count_min || !Hosts::is_evictable(most, length - self.free.len(), newcomer) {
             return None;
         }
 
@@ -224,7 +224,7 @@ mod tests {
             clients.set_task(at, task.abort_handle());
             task
         };
-        let newcomer = |address: &str| clients.evict_from_busiest(address.parse().ok());
+        let newcomer = |address: &str| clients.evict_from_busiest(address.parse().ok(), 0);
 
         let few = [open("192.0.2.1"), open("192.0.2.2"), open("192.0.2.2")];
         // IPv6 addresses of one /64 network count as one address.

@@ -310,6 +310,28 @@ fn busy_clients_of_one_address_stay_while_idle_ones_can_go() {
 }
 
 #[test]
+fn new_client_does_not_wait_behind_a_flood_of_one_address() {
+    const FLOOD: u32 = 130;
+    let origin = endless_origin();
+    let proxy = TestProxy::with(|config| {
+        config.workers = 1;
+        config.limits.connections = Some(FLOOD + 1);
+    });
+    let proxy = HttpProxy::on(proxy, &[origin.address]);
+    let flood: Vec<Wire> = (0..FLOOD).map(|_| busy_client(&proxy, "1.0")).collect();
+
+    // The clients stay idle. If each waited until the one before it can be evicted, the flood would lose nothing.
+    let mut idle = Vec::new();
+    until("the flood loses a connection", || {
+        let mut wire = Wire::new(proxy.connect_from(2, proxy.port));
+        wire.send(GET);
+        assert_eq!(wire.response().text(), "a");
+        idle.push(wire);
+        flood.iter().any(|wire| is_reset(&wire.stream))
+    });
+}
+
+#[test]
 fn longest_idle_client_is_closed_at_the_limit() {
     for workers in [1, 2] {
         check_idle_clients_are_replaced(workers);
