@@ -13,4 +13,5 @@ mod removals;
 mod removed_machine;
 mod renewal;
 mod replay;
+mod resources;
 mod workers;

@@ -10,7 +10,7 @@ use support::pebble::write_hosts;
 use support::{Origin, eventually, free_port};
 
 /// Returns 32 applications. Each has 32 paths that differ only in case, 63 headers, and 32 rules with one more.
-fn expanding_apps(port: u16, listen: u16) -> String {
+pub(super) fn expanding_apps(port: u16, listen: u16) -> String {
     let headers: Vec<String> = (0..63).map(|number| format!("h{number} = \"1\"")).collect();
     let app = |number: u8| {
         let spelling =

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use support::repository;
 
-const PAGE: &str = include_str!("../../../../deploy/docs/security.md");
+pub(super) const PAGE: &str = include_str!("../../../../deploy/docs/security.md");
 
 /// The first sentence after each "Cannot" without its links, and the names of tests in `tests` or `src`.
 const PROMISES: &[(&str, &[&str])] = &[
@@ -156,10 +156,7 @@ const PROMISES: &[(&str, &[&str])] = &[
         "connect to another internal application, or offer one without `--offer`",
         &["balancer_refuses_a_connection_without_the_right", "only_invited_machines_offer_and_use"],
     ),
-    (
-        "hold more than 512 internal connections at a balancer, or keep one after `scrimp remove`",
-        &["one_key_has_at_most_512_connections", "removal_of_either_end_cuts_its_connections"],
-    ),
+    ("keep an internal connection after `scrimp remove`", &["removal_of_either_end_cuts_its_connections"]),
     (
         "get requests for other domains, impersonate a balancer or another backend, or invite a machine",
         &[
@@ -240,7 +237,7 @@ fn is_run(attributes: &str) -> bool {
 }
 
 /// Returns the names of the tests in a directory and below it that `tests/run` runs.
-fn tests_in(directory: &Path) -> Vec<String> {
+pub(super) fn tests_in(directory: &Path) -> Vec<String> {
     let mut names = Vec::new();
     for path in fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
         if path.is_dir() {

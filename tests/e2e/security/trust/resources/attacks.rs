@@ -1,0 +1,465 @@
+//! One attack for each shared resource. Each asserts that it has taken effect. If an ordinary visit does not need the
+//! resource, the attack also asserts that the shop still gets it.
+
+use std::collections::VecDeque;
+use std::io::{self, Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::Duration;
+
+use rustls::ClientConnection;
+use scrimp_gossip::{Applicant, Bound, Invitation, JoinFailure};
+use socket2::SockRef;
+use support::crowd::UdpClients;
+use support::frames::{self, END_HEADERS, END_STREAM, HEADERS};
+use support::site::app;
+use support::{PATIENCE, eventually, free_port, is_ended, ok, promise, tls};
+
+use super::stage::{
+    Attack, CACHE, CONNECTIONS, DESCRIPTORS, HTTP, HTTPS, PROXY, UDP, ask, connect, head, is_hit, new_address, request,
+    status,
+};
+use crate::security::trust::offers::expanding_apps;
+
+/// The address of an attacker that has only one.
+const ATTACKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 66);
+const WRONG_PASSWORD: &str = "authorization: Basic YW5uOndyb25n\r\n";
+
+/// Asks for texts of 2 MB with gzip and with zstd, from the backend and from the cache.
+pub(super) fn compression(attack: &Attack<'_>) -> String {
+    let compressed = attack.repeat(32, 8, |client| {
+        let path = if client % 2 == 0 { "/text" } else { "/cached/text" };
+        let coding = if client % 8 < 6 { "gzip" } else { "zstd" };
+        let response =
+            ask(new_address(), &request("GET", attack.site, path, &format!("accept-encoding: {coding}\r\n")))?;
+        Ok(head(&response).contains("content-encoding").into())
+    });
+    format!("{compressed} texts compressed")
+}
+
+/// Repeats one `ClientHello`, which costs the attacker nothing, and the balancer a key exchange and a signature.
+pub(super) fn handshakes(attack: &Attack<'_>) -> String {
+    const HANDSHAKE_RECORD: u8 = 22;
+    let name = format!("{}.test", attack.site).try_into().unwrap();
+    let mut hello = Vec::new();
+    ClientConnection::new(tls::any_client(), name).unwrap().write_tls(&mut hello).unwrap();
+
+    let signed = attack.repeat(2, 500, |_| {
+        let send = |_| {
+            let mut stream = connect(new_address(), HTTPS)?;
+            stream.write_all(&hello).map(|()| stream)
+        };
+        let streams: Vec<TcpStream> = (0..128).map(send).collect::<io::Result<_>>()?;
+
+        let mut signed = 0;
+        for mut stream in streams {
+            let mut first = [0];
+            stream.read_exact(&mut first)?;
+            signed += u64::from(first == [HANDSHAKE_RECORD]);
+        }
+        Ok(signed)
+    });
+    format!("{signed} handshakes")
+}
+
+/// Downloads over TLS, as responses and on upgraded connections. The clients save the time to decrypt.
+pub(super) fn relays(attack: &Attack<'_>) -> String {
+    let host = format!("{}.test", attack.site);
+    let mebibytes = attack.repeat(32, 128, |client| {
+        let (path, headers) = match client % 2 {
+            0 => ("/download", ""),
+            _ => ("/socket", "connection: upgrade\r\nupgrade: raw\r\n"),
+        };
+        let mut stream = tls::handshake(connect(new_address(), HTTPS)?, &tls::any_client(), Some(&host))?;
+        stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n{headers}\r\n").as_bytes())?;
+        stream.flush()?;
+
+        let mut buffer = vec![0; 1 << 20];
+        (0..16).try_for_each(|_| stream.sock.read_exact(&mut buffer))?;
+        Ok(16)
+    });
+    format!("{mebibytes} MiB encrypted")
+}
+
+/// Pipelines requests for a cached page, so that the worker never has to wait.
+pub(super) fn cache_hits(attack: &Attack<'_>) -> String {
+    let requests = request("HEAD", attack.site, "/cached/page", "").repeat(200);
+    eventually("the page is cached", || {
+        ask(ATTACKER, &request("GET", attack.site, "/cached/page", "")).is_ok_and(|response| is_hit(&response))
+    });
+
+    let hits = attack.repeat(32, 5000, |_| {
+        let responses = ask(new_address(), &requests)?;
+        Ok(String::from_utf8_lossy(&responses).matches("scrimp; hit").count() as u64)
+    });
+    format!("{hits} hits")
+}
+
+/// Opens 100 streams on each connection, for a cached page that must be compressed.
+pub(super) fn streams(attack: &Attack<'_>) -> String {
+    let host = format!("clear.{}.test", attack.site);
+    let pseudo = [(":method", "GET"), (":scheme", "http"), (":authority", &host), (":path", "/cached/page")];
+    let block = frames::block(&[&pseudo[..], &[("accept-encoding", "gzip")]].concat());
+
+    let served = attack.repeat(16, 1000, |_| {
+        let mut client = frames::Client::new(connect(new_address(), HTTP)?);
+        for stream in (1..200).step_by(2) {
+            client.send(HEADERS, END_HEADERS | END_STREAM, stream, &block);
+        }
+
+        let over = |client: &frames::Client| client.responses.values().filter(|response| response.is_over()).count();
+        client.until_within(3 * PATIENCE, |client| over(client) == 100);
+        Ok(client.responses.values().filter(|response| response.status == 200).count() as u64)
+    });
+    format!("{served} streams")
+}
+
+/// Guesses a password with a bcrypt cost of 11, each time from a new address.
+pub(super) fn passwords(attack: &Attack<'_>) -> String {
+    let guess = |site| ask(new_address(), &request("GET", site, "/login", WRONG_PASSWORD)).map(|bytes| status(&bytes));
+
+    // The shop's password is wrong too, because a correct one would be checked only once.
+    let (checks, slowest) = attack.alongside(
+        || attack.repeat(16, 16, |_| Ok((guess(attack.site)? == 401).into())),
+        || assert_eq!(guess("shop").unwrap(), 401),
+    );
+    promise::at_most(&format!("a login during guesses at {}", attack.site), slowest.as_secs_f64(), 0.5, "s");
+    format!("{checks} guesses; the shop's slowest login took {slowest:.0?}")
+}
+
+/// Keeps a login server busy that takes 20 ms for a check, and only one check at a time.
+pub(super) fn login_server(attack: &Attack<'_>) -> String {
+    let check = |site| ask(new_address(), &request("GET", site, "/sso", "")).map(|bytes| status(&bytes));
+
+    let (checks, slowest) = attack.alongside(
+        || attack.repeat(64, 64, |_| Ok((check(attack.site)? == 200).into())),
+        || assert_eq!(check("shop").unwrap(), 200),
+    );
+    promise::at_most(&format!("a check during a flood at {}", attack.site), slowest.as_secs_f64(), 0.5, "s");
+    format!("{checks} checks; the shop's slowest took {slowest:.0?}")
+}
+
+/// Fills the cache twice over with texts of 2 MB. Asks for each three times, so that it counts as popular.
+pub(super) fn cache(attack: &Attack<'_>) -> String {
+    let stored = attack.repeat(1, CACHE >> 20, |_| {
+        let address = new_address();
+        let request = request("GET", attack.site, &format!("/cached/text?{address}"), "");
+        ask(address, &request)?;
+        ask(address, &request)?;
+        Ok(is_hit(&ask(address, &request)?).into())
+    });
+    format!("{stored} texts stored")
+}
+
+/// Has more clients counted for a `rate` than the table of 65,536 holds. The shop must not forget a client meanwhile.
+pub(super) fn counters(attack: &Attack<'_>) -> String {
+    let limited = new_address();
+    let ask_shop = || status(&ask(limited, &request("GET", "shop", "/limited", "")).unwrap());
+    assert_eq!([ask_shop(), ask_shop()], [204, 429]);
+
+    let counted = attack.repeat(4, 70_000, |_| {
+        let forwarded = |_| request("GET", attack.site, "/limited", &format!("x-forwarded-for: {}\r\n", new_address()));
+        let responses = ask(PROXY, &(0..200).map(forwarded).collect::<String>())?;
+        Ok(String::from_utf8_lossy(&responses).matches("HTTP/1.1 204").count() as u64)
+    });
+
+    assert_eq!(ask_shop(), 429, "the shop has forgotten a client");
+    format!("{counted} clients counted")
+}
+
+/// Opens connections that send `bytes`, and keeps the newest `count`, until the counter `metric` has grown by 100.
+/// Returns its growth.
+fn occupy(attack: &Attack<'_>, server: SocketAddr, bytes: &[u8], count: usize, metric: &str) -> u64 {
+    let open = Mutex::new(VecDeque::new());
+    attack.repeat(1, 100, |_| {
+        let before = attack.stage.metric(metric);
+        let mut open = open.lock().unwrap();
+
+        for _ in 0..100 {
+            let mut stream = connect(ATTACKER, server)?;
+            // Ignore an error: it means that the balancer has refused the connection.
+            let _ = stream.write_all(bytes);
+            open.push_back(stream);
+            if open.len() > count {
+                support::reset(open.pop_front().unwrap());
+            }
+        }
+
+        thread::sleep(Duration::from_millis(50));
+        Ok(attack.stage.metric(metric) - before)
+    })
+}
+
+/// Opens more connections than the balancer allows, for requests that the backend never responds to.
+pub(super) fn connections(attack: &Attack<'_>) -> String {
+    let hang = request("GET", attack.site, "/hang", "");
+    let ended =
+        occupy(attack, HTTP, hang.as_bytes(), 2 * CONNECTIONS, r#"scrimp_shed_total{reason="connection-ended"}"#);
+    format!("{ended} connections evicted")
+}
+
+/// Makes the balancer keep 32 idle connections to each of many applications, until it closes some.
+pub(super) fn idle_connections(attack: &Attack<'_>) -> String {
+    const APPS: usize = DESCRIPTORS / 2 / 32 + 10;
+    let stage = attack.stage;
+    let servers: Vec<TcpListener> = (0..APPS).map(|_| TcpListener::bind((HTTP.ip(), free_port())).unwrap()).collect();
+
+    let offer = |(at, server): (usize, &TcpListener)| {
+        let keys = format!("domains = ['clear.evil.test']\npath = '/idle{at}'");
+        app(&format!("idle{at}"), "http", server.local_addr().unwrap().port(), HTTP.port(), &keys)
+    };
+    stage.offer(&servers.iter().enumerate().map(offer).collect::<String>());
+    stage.lb.wait_json("/v1/apps", "all applications are ready", |apps| {
+        (0..APPS).all(|at| support::node::ready(apps, &format!("idle{at}")) == 1)
+    });
+    stage.lb.wait_in_use();
+
+    let mut idle = Vec::new();
+    for (at, server) in servers.iter().enumerate() {
+        idle.extend(respond_in_parallel(server, &request("GET", attack.site, &format!("/idle{at}"), "")));
+    }
+    attack.hold();
+
+    let closed = idle.iter().filter(|stream| is_ended(stream)).count();
+    assert!(closed > 0 && closed < idle.len() / 2, "{closed} of {} connections are closed", idle.len());
+    format!("{closed} of {} connections closed", idle.len())
+}
+
+/// Sends `request` 32 times, and lets `server` respond only when all have arrived. Returns the server's connections.
+fn respond_in_parallel(server: &TcpListener, request: &str) -> Vec<TcpStream> {
+    let send = |_| {
+        let mut client = connect(ATTACKER, HTTP).unwrap();
+        client.write_all(request.as_bytes()).unwrap();
+        client
+    };
+    let clients: Vec<TcpStream> = (0..32).map(send).collect();
+
+    // Skip the connections of health checks, which are not forwarded for the attacker.
+    SockRef::from(server).set_read_timeout(Some(PATIENCE)).unwrap();
+    let has_request = |mut stream: &TcpStream| {
+        let mut head = [0; 1024];
+        stream.read(&mut head).is_ok() && String::from_utf8_lossy(&head).contains(&ATTACKER.to_string())
+    };
+    let requests: Vec<TcpStream> = server.incoming().map(Result::unwrap).filter(has_request).take(32).collect();
+
+    for mut stream in &requests {
+        stream.write_all(&ok("")).unwrap();
+    }
+    for mut client in &clients {
+        client.read_exact(&mut [0]).unwrap();
+    }
+    requests
+}
+
+/// Makes the balancer hold large heads: one for a retry, and the start of the next.
+pub(super) fn memory(attack: &Attack<'_>) -> String {
+    let hang = request("GET", attack.site, "/hang", &format!("cookie: {}\r\n", "x".repeat(31_000))).repeat(2);
+    let evicted = occupy(attack, HTTP, hang.as_bytes(), CONNECTIONS * 9 / 10, r#"scrimp_shed_total{reason="memory"}"#);
+    format!("{evicted} connections evicted")
+}
+
+/// Begins uploads of twice the size of all temporary files, and does not finish them.
+pub(super) fn temporary_files(attack: &Attack<'_>) -> String {
+    let upload = |site, length: usize| {
+        request("POST", site, "/", &format!("content-length: {length}\r\n")) + &"x".repeat(length)
+    };
+    let large = upload(attack.site, 1 << 20);
+    let unfinished = &large.as_bytes()[..large.len() - 1];
+
+    let refused = attack.repeat(1, 8, |_| {
+        let send = |_| {
+            let mut stream = connect(ATTACKER, HTTP)?;
+            stream.write_all(unfinished).map(|()| stream)
+        };
+        let streams: Vec<TcpStream> = (0..16).map(send).collect::<io::Result<_>>()?;
+
+        let is_refused = |stream: &&TcpStream| {
+            let mut start = [0; 12];
+            stream.set_nonblocking(true).unwrap();
+            stream.peek(&mut start).is_ok() && start == *b"HTTP/1.1 503"
+        };
+        let refused = || streams.iter().filter(is_refused).count();
+        eventually("the files are full", || refused() > 0);
+
+        assert_eq!(status(&ask(new_address(), &upload("shop", 1 << 20)).unwrap()), 200);
+        thread::sleep(Duration::from_millis(100));
+        Ok(refused() as u64)
+    });
+    format!("{refused} uploads refused")
+}
+
+/// Makes requests fail, each from a new address. A backend also offers 200 applications that are down. An earlier
+/// failure of the shop must stay in `scrimp errors`.
+pub(super) fn reports(attack: &Attack<'_>) -> String {
+    let stage = attack.stage;
+    let fail = |site, path: &str| ask(new_address(), &request("POST", site, path, "")).map(|bytes| status(&bytes));
+    let marked_path = format!("/before-{}/fail", attack.site);
+    assert_eq!(fail("shop", &marked_path).unwrap(), 502);
+
+    if attack.site == "evil" {
+        let down = |at| {
+            let keys = format!("domains = ['clear.evil.test']\npath = '/down{at}'");
+            app(&format!("down{at}"), "http", free_port(), HTTP.port(), &keys)
+        };
+        stage.offer(&(0..200).map(down).collect::<String>());
+    }
+    let failed = attack.repeat(8, 300, |_| Ok((fail(attack.site, "/fail")? == 502).into()));
+
+    stage.lb.expect("errors --json", 0, &[&marked_path]);
+    format!("{failed} requests failed")
+}
+
+/// Sends datagrams from many more addresses than there are flows. A known client must still get replies.
+pub(super) fn udp_flows(attack: &Attack<'_>) -> String {
+    let known = UdpSocket::bind("127.0.0.7:0").unwrap();
+    known.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
+    let query = || eventually("a reply", || known.send_to(b"?", UDP).and_then(|_| known.recv(&mut [0])).is_ok());
+    query();
+    query();
+
+    let strangers = UdpClients::new(UDP);
+    let next = AtomicU32::new(0);
+    let full = || attack.stage.metric(r#"scrimp_udp_dropped_total{reason="full"}"#);
+    let flood = |_| {
+        let before = full();
+        (0..2000).for_each(|_| strangers.send(next.fetch_add(1, Ordering::Relaxed) % 100_000, b"flood"));
+        thread::sleep(Duration::from_millis(20));
+        Ok(full() - before)
+    };
+
+    let (dropped, _) = attack.alongside(|| attack.repeat(1, 1000, flood), query);
+    format!("{dropped} datagrams found no flow")
+}
+
+/// Opens silent connections to the port of the gossip and the tunnel.
+pub(super) fn gossip_port(attack: &Attack<'_>) -> String {
+    let flood =
+        || occupy(attack, attack.stage.lb.gossip_address(), b"", 500, "scrimp_gossip_connections_refused_total");
+    let (closed, _) = attack.alongside(flood, || drop(open_database(attack.stage.shop_database).unwrap()));
+    format!("{closed} connections closed")
+}
+
+/// Claims 200 ports.
+pub(super) fn listen_ports(attack: &Attack<'_>) -> String {
+    let stage = attack.stage;
+    let claim = |port| app(&format!("a{port}"), "http", stage.origin_port, port, "domains = ['evil.test']");
+    stage.offer(&(2000..2200).map(claim).collect::<String>());
+
+    stage.lb.wait_problem(&["of evil", "lb.allow does not list port"]);
+    attack.hold();
+    assert!((2000..2200).all(|port| TcpStream::connect((HTTP.ip(), port)).is_err()));
+    "200 ports refused".to_owned()
+}
+
+/// Offers rules that expand far beyond the key's budget, and changes them again and again.
+pub(super) fn routes(attack: &Attack<'_>) -> String {
+    let stage = attack.stage;
+    let apps = expanding_apps(stage.origin_port, HTTP.port()).replace("evil.example", "large.evil.test");
+    // Leave out the last application, because a backend may have only 1,024 routes.
+    let (apps, _) = apps.rsplit_once("[[app]]").unwrap();
+    stage.offer(apps);
+    stage.lb.wait_problem(&["of evil is not served", "MiB on the balancer"]);
+
+    let offers = attack.repeat(1, 3, |_| {
+        stage.offer(&apps.replace("r = \"1\"", &format!("r = \"{}\"", new_address())));
+        Ok(1)
+    });
+    format!("{offers} offers above the budget")
+}
+
+/// Offers more names that need a certificate than the CA would issue.
+pub(super) fn certificates(attack: &Attack<'_>) -> String {
+    let stage = attack.stage;
+    let names: Vec<String> = (0..600).map(|number| format!("n{number}.evil.test")).collect();
+    stage.offer(&app("names", "http", stage.origin_port, HTTP.port(), &format!("domains = {names:?}")));
+
+    let count = |state| stage.metric(&format!("scrimp_certificates{{state=\"{state}\"}}"));
+    eventually("the balancer wants the certificates", || count("waiting") + count("failed") >= 600);
+    attack.hold();
+    "600 certificates wanted".to_owned()
+}
+
+/// Connects to the database through the local port of a `[[use]]`, and waits for an echo.
+fn open_database(port: u16) -> io::Result<TcpStream> {
+    let mut stream = connect(Ipv4Addr::LOCALHOST, (Ipv4Addr::LOCALHOST, port).into())?;
+    stream.write_all(b"?")?;
+    stream.read_exact(&mut [0]).map(|()| stream)
+}
+
+/// Opens connections to the database until one is refused.
+pub(super) fn internal_connections(attack: &Attack<'_>) -> String {
+    let stage = attack.stage;
+    let open: Vec<TcpStream> = (0..600).map_while(|_| open_database(stage.evil_database).ok()).collect();
+    assert_eq!(open.len(), 512);
+
+    open_database(stage.shop_database).unwrap();
+    attack.hold();
+    "512 connections, and the next one refused".to_owned()
+}
+
+fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
+}
+
+/// Takes keys with a stolen reusable invitation, until the balancer refuses. Another machine must still get one.
+pub(super) fn invitations(attack: &Attack<'_>) -> String {
+    let lb = &attack.stage.lb;
+    let invite = |flags: &str| -> Invitation {
+        let (_, output) = lb.command(&format!("invite {flags}"));
+        output.split_whitespace().find(|word| word.starts_with("scrimp1-")).expect(&output).parse().unwrap()
+    };
+    let addresses = [lb.gossip_address()];
+    let join = |invitation: &Invitation| {
+        let applicant = Applicant::Backend(format!("m{}", u32::from(new_address())).parse().unwrap());
+        runtime().block_on(scrimp_gossip::redeem(invitation, &applicant, &addresses))
+    };
+
+    let stolen = invite("--reusable stolen --domain evil.test");
+    eventually("the invitation works", || join(&stolen).is_ok());
+    let refused = attack.repeat(4, 10, |_| {
+        let failures = join(&stolen).err().unwrap_or_default();
+        Ok(matches!(failures[..], [(_, JoinFailure::Refused(_))]).into())
+    });
+
+    assert!(join(&invite("--domain shop.test")).is_ok());
+    format!("{refused} joins refused")
+}
+
+/// Joins the cluster 64 times with one key.
+pub(super) fn members(attack: &Attack<'_>) -> String {
+    let stage = attack.stage;
+    let credentials = stage.cluster.invited("clone", &["evil.test"]);
+    let cluster = stage.lb.json("/v1/status")["cluster"].as_str().unwrap().parse().unwrap();
+    let config = scrimp_gossip::Config {
+        cluster,
+        keys: Vec::new(),
+        invited: Some(credentials),
+        name: "clone".parse().unwrap(),
+        role: scrimp_model::member::Role::Backend,
+        bind: (Ipv4Addr::LOCALHOST, 0).into(),
+        is_auto: false,
+    };
+
+    runtime().block_on(async {
+        let mut clones = Vec::new();
+        for _ in 0..64 {
+            let bound = Bound::bind(config.clone()).unwrap();
+            let address = bound.address();
+            let clone = bound.start(address, Arc::default()).unwrap();
+            clone.set_seeds(vec![stage.lb.gossip_address()]).await;
+            clones.push(clone);
+            tokio::time::sleep(Duration::from_millis(60)).await;
+        }
+
+        let has_joined = async || stage.lb.alive().iter().any(|name| name == "clone");
+        support::eventually_async("a clone has joined", has_joined).await;
+    });
+
+    let alive = stage.lb.alive();
+    assert!(["good", "services"].iter().all(|name| alive.iter().any(|other| other == name)), "{alive:?}");
+    let joins = stage.lb.log().matches("backend clone (").count();
+    assert!(joins > 4, "the balancer has not had to replace a clone");
+    format!("{joins} joins of clones logged")
+}
