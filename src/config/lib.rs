@@ -108,7 +108,7 @@ pub struct Config {
 /// The purpose for which a configuration is read. Some checks depend on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// To run a node. Everything is checked.
+    /// To run a node. Everything is checked, except [`ProcessConfig::check_scrimp_command`].
     Run(Role),
     /// To check everything as if a node were started. With `None`, the role is inferred from the configured sections.
     Check(Option<Role>),
@@ -308,6 +308,9 @@ fn read(
     };
     if purpose != Purpose::Run(Role::Balancer) && has_lb && !config.cluster.keys.is_empty() {
         program_tables.require_users(config_errors);
+    }
+    if matches!(purpose, Purpose::Check(_)) {
+        program_tables.check_scrimp_commands(config_errors);
     }
 
     // Ignore applications with the setting `backends` (service discovery) when checking that a backend node has

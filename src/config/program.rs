@@ -81,6 +81,32 @@ impl ProcessConfig {
     pub fn executable(&self) -> &Path {
         self.command.first().map_or_else(|| Path::new(""), Path::new)
     }
+
+    /// Checks a command of scrimp, such as `scrimp php`. This finds a downgrade to a version without one of its flags,
+    /// which would otherwise fail only at the program's next start.
+    ///
+    /// A node that starts must not call this: only that program fails then, and the other sites of the machine run.
+    ///
+    /// # Errors
+    /// If this version cannot parse the command. The message has the fix.
+    pub fn check_scrimp_command(&self) -> Result<(), String> {
+        let is_scrimp = self.executable().file_name().is_some_and(|name| name == "scrimp");
+        if !is_scrimp || self.command.len() == 1 {
+            return Ok(());
+        }
+
+        // clap also returns an error for `--help` and `--version`, which it would print to standard output.
+        let error = match Cli::try_parse_from(&self.command) {
+            Err(error) if error.use_stderr() => error.render().to_string(),
+            _ => return Ok(()),
+        };
+
+        // Keep only the first paragraph of clap's message. The others have tips and the usage.
+        let lines: Vec<&str> = error.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
+        let reason = redact::urls_in(lines.join(" ").trim_start_matches("error: "));
+        let fix = "correct the command, or install a version that has it";
+        Err(format!("scrimp {VERSION} cannot run this ({reason}): {fix}"))
+    }
 }
 
 /// A program's settings as written in the configuration files. The launcher (the parent process of all programs) checks
@@ -254,6 +280,15 @@ impl ProgramTables {
         }
     }
 
+    /// Records an error for each program that fails [`ProcessConfig::check_scrimp_command`].
+    pub(super) fn check_scrimp_commands(&self, config_errors: &ErrorCollector) {
+        for table in &self.tables {
+            if let Err(message) = table.process.check_scrimp_command() {
+                config_errors.add(table.position.key("command"), message);
+            }
+        }
+    }
+
     /// Returns the settings with which each program may be started. Leaves out a program if its name or one of these
     /// settings is invalid.
     pub(super) fn into_processes(self) -> Vec<WrittenProcess> {
@@ -419,32 +454,8 @@ impl ProgramTables {
                 );
                 config_errors.add(table.position.clone(), message);
             }
-
-            if let Err(message) = check_scrimp_command(&table.process) {
-                config_errors.add(table.position.key("command"), message);
-            }
         }
     }
-}
-
-/// Fails if the program is a command of scrimp, such as `scrimp php`, that this version cannot parse. That refuses a
-/// downgrade to a version without one of its flags, which would otherwise fail only at the program's next start.
-fn check_scrimp_command(process: &ProcessConfig) -> Result<(), String> {
-    let is_scrimp = process.executable().file_name().is_some_and(|name| name == "scrimp");
-    if !is_scrimp || process.command.len() == 1 {
-        return Ok(());
-    }
-
-    // clap also returns an error for `--help` and `--version`, which it would print to standard output.
-    let error = match Cli::try_parse_from(&process.command) {
-        Err(error) if error.use_stderr() => error.render().to_string(),
-        _ => return Ok(()),
-    };
-
-    // Keep only the first paragraph of clap's message. The others have tips and the usage.
-    let lines: Vec<&str> = error.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
-    let reason = redact::urls_in(lines.join(" ").trim_start_matches("error: "));
-    Err(format!("scrimp {VERSION} cannot run this ({reason}): correct the command, or install a version that has it"))
 }
 
 /// Returns the site whose file contains `position`, or `None` if it is in the main file or comes from a flag.

@@ -120,6 +120,9 @@ async fn backend(args: args::Backend) -> ExitCode {
     let load: ReadConfig = Arc::new(move |scope| scrimp_config::reread(&backend_sources(&args), Role::Backend, scope));
     let start = || {
         let config = load(Reread::All).map_err(wrong_config)?;
+        if scrimp_node::is_successor() {
+            check_downgrade(&config)?;
+        }
 
         // Prepare before any thread starts: capabilities are dropped per thread, so an earlier thread would keep them.
         let launcher = scrimp_node::prepare_backend(&config).map_err(|error| cannot_start(&error))?;
@@ -134,6 +137,15 @@ async fn backend(args: args::Backend) -> ExitCode {
         Ok(status) => ExitCode::from(status),
         Err(error) => error.downcast_ref().map_or_else(|| failed(format!("{error:#}")), cannot_start),
     }
+}
+
+/// Refuses to replace the old process if this version could not start one of its programs again.
+fn check_downgrade(config: &Config) -> Result<(), ExitCode> {
+    for program in &config.programs {
+        let checked = program.process.check_scrimp_command();
+        checked.map_err(|message| invalid(&format!("program {}: {message}", program.name)))?;
+    }
+    Ok(())
 }
 
 async fn php(args: &args::Php) -> ExitCode {

@@ -59,7 +59,7 @@ use crate::bind::{bind_admin, bind_gossip, own_sockets};
 use crate::reload::files_in_use;
 use crate::signals::Signals;
 use crate::upgrade::takeover::Takeover;
-pub use crate::upgrade::takeover::{connect as connect_old_process, detach, report_failure};
+pub use crate::upgrade::takeover::{connect as connect_old_process, detach, is_successor, report_failure};
 use crate::upgrade::{OldNode, sockets};
 
 /// Capacity of the channel for reload requests. A further request is refused, because a reload is in progress.

@@ -88,8 +88,9 @@ pub fn connect() {
 }
 
 /// Whether this process was started to replace another one.
+#[must_use]
 #[expect(clippy::disallowed_methods, reason = "the old process sets this variable")]
-pub(crate) fn is_successor() -> bool {
+pub fn is_successor() -> bool {
     env::var(VARIABLE).as_deref() == Ok(DETACHED)
 }
 

@@ -393,6 +393,18 @@ fn version_without_a_programs_command_or_flag_does_not_take_over() {
 }
 
 #[test]
+fn unknown_flag_of_one_program_keeps_no_other_site_from_starting() {
+    let site = site("");
+    let command = [support::program().as_str(), "php", "public", "--later"].map(String::from);
+    let files = format!("files = {:?}", site.cluster.path("work"));
+    let blog = format!("[[program]]\nname = 'blog'\ncommand = {command:?}\n{}", app(&site, "blog", ""));
+    let backend = site.cluster.start("backend", "a", &(blog + &app(&site, "shop", &files)), &[]);
+
+    site.lb.wait_ready_backends("shop", 1);
+    backend.wait_problem(&["program blog", "exited with status 2"]);
+}
+
+#[test]
 #[ignore = "needs root"]
 fn eight_idle_programs_add_little_memory() {
     require::root();
