@@ -498,16 +498,28 @@ impl Core {
     }
 
     fn raise(&mut self, subject: Subject, text: &str, awaited: Awaited, view: &View) {
-        let ready = view.ready(&self.name);
+        let known = self.known_balancers(view);
         let text = format!("{text} (seen by {})", self.name).into();
-        self.state.ledger.raise(subject, text, awaited, &ready, self.random.u32(..));
+        self.state.ledger.raise(subject, text, awaited, &Vec::from_iter(&known), self.random.u32(..));
+    }
+
+    /// Returns the balancers that run or are silent. None of them replaces another one by becoming ready.
+    fn known_balancers(&self, view: &View) -> BTreeSet<NodeName> {
+        let subjects = self.ongoing.keys().chain(self.state.ledger.alerts().iter().map(|alert| &alert.subject));
+        let silent = subjects.filter_map(|subject| match subject {
+            Subject::Balancer(name) => Some(name),
+            _ => None,
+        });
+
+        let running = view.peers.iter().map(|peer| &peer.name).chain([&self.name]);
+        running.chain(silent).cloned().collect()
     }
 
     /// Returns what this balancer knows about the thing that `alert` waits for.
     fn evidence(&self, alert: &Alert, last: &LastSeen, view: &View) -> Evidence {
         let is_running = |name: &NodeName| *name == self.name || view.peers.iter().any(|peer| peer.name == *name);
         let ready = view.ready(&self.name);
-        let is_replaced = ready.iter().any(|name| !alert.was_ready(name));
+        let is_replaced = ready.iter().any(|name| !alert.was_known(name));
 
         // Only a balancer itself can see that one of its parts has recovered. Its replacement has other parts.
         if matches!(&alert.subject, Subject::Part(_, name) if !is_running(name)) {

@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn text_of_another_balancer_mentions_nobody() {
         let alert =
-            json!({ "subject": { "Shared": "<!here>" }, "text": "@everyone <@1>", "ready": [], "episodes": {} });
+            json!({ "subject": { "Shared": "<!here>" }, "text": "@everyone <@1>", "known": [], "episodes": {} });
         let alerts = vec![serde_json::from_value(alert).unwrap()];
 
         let content = Message { news: News::Problem, alerts, reaches_limit: false }.content();

@@ -31,9 +31,9 @@ const EPISODES_MAX: usize = 5;
 /// still has an older episode, that episode's recovery message may be sent again.
 const CLOSED_MAX: usize = 256;
 
-/// Maximum number of ready balancers that an alert stores while it waits for a balancer. The alert uses that list to
-/// recognize a replacement: a balancer that becomes ready later.
-const READY_MAX: usize = 12;
+/// Maximum number of known balancers that an alert stores while it waits for a balancer. The alert uses that list to
+/// recognize a replacement: a balancer that joins later.
+const KNOWN_MAX: usize = 12;
 
 /// How far in the future the timestamp of a message may be and still count against [`MESSAGES_PER_HOUR`]. Another
 /// balancer's clock may be ahead.
@@ -254,9 +254,9 @@ pub struct Alert {
     /// The thing that the alert waits for, unless the subject implies it: see [`Alert::awaited`].
     #[serde(default, skip_serializing_if = "Option::is_none", with = "crate::wire::part")]
     awaited: Option<Awaited>,
-    /// Only in an alert that waits for a balancer: the [`short_hash`] of each balancer that was ready when the alert was
+    /// Only in an alert that waits for a balancer: the [`short_hash`] of each balancer that was known when the alert was
     /// raised.
-    ready: BTreeSet<u32>,
+    known: BTreeSet<u32>,
     episodes: BTreeMap<EpisodeId, Episode>,
     /// Whether the problem has returned before its recovery message was sent. The last message that the user got, which
     /// reported the problem, is then still accurate.
@@ -277,11 +277,11 @@ impl Alert {
         self.awaited.clone().or_else(|| self.subject.awaited())
     }
 
-    /// Whether `balancer` was ready when this alert, which waits for another balancer, was raised. A balancer that
-    /// became ready only later is taken for a replacement.
+    /// Whether `balancer` was known when this alert, which waits for another balancer, was raised. A balancer that
+    /// has joined only later is taken for a replacement.
     #[must_use]
-    pub fn was_ready(&self, balancer: &NodeName) -> bool {
-        self.ready.contains(&short_hash(balancer.as_str()))
+    pub fn was_known(&self, balancer: &NodeName) -> bool {
+        self.known.contains(&short_hash(balancer.as_str()))
     }
 
     /// Whether the problem has ended.
@@ -349,11 +349,11 @@ impl Ledger {
     }
 
     /// Raises an alert about `subject`. It replaces any earlier alert about that subject, whose pending recovery
-    /// message would now be wrong. `ready` lists the balancers that are ready now. An alert that waits for a balancer
-    /// stores them, to recognize a replacement later.
-    pub fn raise(&mut self, subject: Subject, text: Text, awaited: Awaited, ready: &[&NodeName], id: EpisodeId) {
-        let ready = match awaited {
-            Awaited::Balancer(_) | Awaited::Observer(_) => ready.iter().map(|name| short_hash(name.as_str())).collect(),
+    /// message would now be wrong. `known` lists the balancers that run or are silent now. An alert that waits for a
+    /// balancer stores them, to recognize a replacement later.
+    pub fn raise(&mut self, subject: Subject, text: Text, awaited: Awaited, known: &[&NodeName], id: EpisodeId) {
+        let known = match awaited {
+            Awaited::Balancer(_) | Awaited::Observer(_) => known.iter().map(|name| short_hash(name.as_str())).collect(),
             _ => BTreeSet::new(),
         };
         let is_implied = subject.awaited().as_ref() == Some(&awaited);
@@ -364,7 +364,7 @@ impl Ledger {
 
         self.forget(&subject);
         let episodes = BTreeMap::from([(id, Episode { is_announced: false, is_over: false })]);
-        self.add(&Alert { subject, text, awaited, ready, episodes, is_relapse });
+        self.add(&Alert { subject, text, awaited, known, episodes, is_relapse });
     }
 
     /// Records that the problem of a subject has ended.
@@ -430,8 +430,8 @@ impl Ledger {
 
         let index = known.unwrap_or(self.alerts.len());
         if known.is_none() {
-            let ready = alert.ready.iter().take(READY_MAX).copied().collect();
-            self.alerts.push(Alert { ready, episodes: BTreeMap::new(), ..alert.clone() });
+            let known = alert.known.iter().take(KNOWN_MAX).copied().collect();
+            self.alerts.push(Alert { known, episodes: BTreeMap::new(), ..alert.clone() });
         }
 
         let own = &mut self.alerts[index].episodes;

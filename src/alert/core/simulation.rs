@@ -42,6 +42,7 @@ struct Machine {
     file: Ledger,
     has_no_webhook: bool,
     is_stopping: bool,
+    is_not_ready: bool,
     /// Whether this machine cannot reach the webhook, so that its posts fail.
     is_offline: bool,
     reaches_remote_backend: bool,
@@ -212,7 +213,7 @@ impl World {
             has_sender: self.machines.iter().any(|machine| !machine.has_no_webhook),
             webhook_reached: process.reached,
             reaches_remote_backend: machine.reaches_remote_backend,
-            is_ready: true,
+            is_ready: !machine.is_not_ready,
             findings,
             evidence: self.evidence.clone(),
             peers: peers.collect(),
@@ -601,6 +602,25 @@ fn silent_balancer_recovers_by_return_or_replacement_only() {
         assert_eq!(world.told(&silent), expected);
         assert_eq!(world.core(1).unresolved().count(), usize::from(returning.is_none()));
     }
+}
+
+#[test]
+fn known_balancer_that_becomes_ready_replaces_no_other() {
+    let mut world = World::new(0, 3);
+    let silent = Subject::Balancer(name(0));
+    world.kill(0);
+    world.kill(2);
+    world.machines[1].is_not_ready = true;
+    world.problems.extend([silent.clone(), Subject::Balancer(name(2))]);
+    world.run(MINUTE);
+
+    // The other two recover, and the problem of the first one expires.
+    world.machines[1].is_not_ready = false;
+    world.start(2);
+    world.problems.clear();
+    world.run(MINUTE);
+    assert_eq!(world.told(&silent), [News::Problem]);
+    assert_eq!(world.told(&Subject::Balancer(name(2))), BOTH);
 }
 
 #[test]
