@@ -156,6 +156,8 @@ struct LastSeen {
     has_responded: bool,
     /// Whether the alert is open only for lack of evidence: no balancer sees its problem any more.
     is_unresolved: bool,
+    /// Whether `is_unresolved` has been set at any time since the alert was raised.
+    was_unresolved: bool,
 }
 
 /// The messages that are due but not sent yet.
@@ -440,16 +442,32 @@ impl Core {
         self.state.ledger.get(subject).is_some_and(|alert| !alert.is_over())
     }
 
+    /// Whether the open alert of `subject` has outlasted its problem, and `ongoing` is about something else, such as
+    /// another page of the site. Such an alert can stay open for weeks, so it must not suppress the new message.
+    fn is_another_problem(&self, subject: &Subject, ongoing: &Ongoing) -> bool {
+        let was_unresolved = self.open.get(subject).is_some_and(|last| last.was_unresolved);
+
+        // Two observers are only two balancers that find the same problem.
+        match self.state.ledger.get(subject).and_then(Alert::awaited) {
+            Some(Awaited::Observer(_)) if matches!(ongoing.awaited, Awaited::Observer(_)) => false,
+            awaited => was_unresolved && awaited.as_ref() != Some(&ongoing.awaited),
+        }
+    }
+
     /// Raises an alert for each subject whose problems have lasted for the setting `after`. Returns whether some
     /// subjects did not fit into the ledger, and so share the overflow alert.
     fn raise_alerts(&mut self, view: &View) -> bool {
         self.track_keys();
 
         let needs_alert = |(subject, ongoing): &(&Subject, &Ongoing)| {
-            ongoing.lasted >= view.after && !ongoing.sentences.is_empty() && !self.has_open_alert(subject)
+            let is_news = !self.has_open_alert(subject) || self.is_another_problem(subject, ongoing);
+            ongoing.lasted >= view.after && !ongoing.sentences.is_empty() && is_news
         };
         let describe = |(subject, ongoing): (&Subject, &Ongoing)| {
-            (subject.clone(), ongoing.sentences.join("; "), ongoing.awaited.clone(), ongoing.owner.key)
+            // An alert that replaces an open one still waits for the recovery that has not been seen.
+            let open = self.state.ledger.get(subject).filter(|alert| !alert.is_over());
+            let awaited = open.and_then(Alert::awaited).unwrap_or_else(|| ongoing.awaited.clone());
+            (subject.clone(), ongoing.sentences.join("; "), awaited, ongoing.owner.key)
         };
         let new: Vec<_> = self.ongoing.iter().filter(needs_alert).map(describe).collect();
 
@@ -457,6 +475,7 @@ impl Core {
         for (subject, text, awaited, key) in new {
             if self.has_room(&subject, key) {
                 self.keys.insert(subject.clone(), key);
+                self.open.remove(&subject);
                 self.raise(subject, &text, awaited, view);
             } else {
                 left_out.push(subject.to_string());
@@ -579,6 +598,7 @@ impl Core {
 
         let evidence = self.evidence(alert, last, view);
         last.is_unresolved = evidence == Evidence::Missing && !is_found;
+        last.was_unresolved |= last.is_unresolved;
         if evidence != Evidence::Seen {
             last.missing = uptime;
         }
@@ -701,6 +721,7 @@ impl LastSeen {
             is_witness: false,
             has_responded: false,
             is_unresolved: false,
+            was_unresolved: false,
         }
     }
 }

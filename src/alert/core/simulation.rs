@@ -833,6 +833,22 @@ fn user_ends_an_alert_on_all_balancers_without_a_message() {
 }
 
 #[test]
+fn unresolved_alert_hides_no_other_problem_of_its_subject() {
+    let [first, second] = ["web-1", "web-2"].map(|node| Awaited::Backend(node.parse().unwrap()));
+    let (mut world, subject) = vanished_problem(&first);
+
+    world.awaited = Some(second.clone());
+    world.problems.insert(subject.clone());
+    world.run(MINUTE * 2);
+    assert_eq!(world.told(&subject), [News::Problem; 2]);
+
+    world.problems.clear();
+    world.evidence.insert(second, Evidence::Seen);
+    world.run(MINUTE);
+    assert_eq!(world.told(&subject), [News::Problem; 2], "the first machine is still missing");
+}
+
+#[test]
 fn failing_site_recovers_only_with_a_response() {
     let response = Awaited::Response("web".to_owned().into());
     let (mut world, subject) = vanished_problem(&response);
