@@ -37,7 +37,7 @@ fn failing(WorkerInstance { worker, node, .. }: &WorkerInstance<'_>) -> Problem 
     Problem::new(format_args!("{name} of {node}"), format!("the worker {name} on {node} keeps exiting"))
         .with_remedy(format!("run `scrimp status` and `journalctl -t {name}` on {node}"))
         .owned_by(KeyOwner::named(node.as_str()).into())
-        .awaits(Awaited::Backend((*node).clone()))
+        .awaits(Awaited::Worker(name.clone(), (*node).clone()))
 }
 
 /// Returns the problem of a worker that was `lost` on these machines.

@@ -266,6 +266,21 @@ fn dead_worker_recovers_only_when_it_runs() {
 }
 
 #[test]
+#[ignore = "slow: a worker must exit several times"]
+fn failing_worker_recovers_when_its_machine_is_replaced() {
+    let site = AlertingCluster::new();
+    let lb = site.balancer("lb1");
+    let mut old = site.cluster.start("backend", "web1", "[[program]]\nname = 'mail'\ncommand = ['false']\n", &[]);
+    site.hook.expect("worker mail of web1", &["lb1 problem"]);
+
+    let _new = site.cluster.start("backend", "web2", WORKER, &[]);
+    wait_for_worker(&lb, &["failing", "running"]);
+    old.end();
+    site.hook.expect("worker mail of web1", &["lb1 problem", "lb1 resolved"]);
+    lb.wait_no_problem();
+}
+
+#[test]
 fn worker_that_is_deleted_on_its_last_machine_is_not_missed() {
     let site = AlertingCluster::new();
     let lb = site.balancer("lb1");
