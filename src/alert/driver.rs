@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use crate::core::{Core, Now, Peer, View};
-use crate::evidence::{self, Evidence};
+use crate::evidence::{self, AwaitedPages, Evidence};
 use crate::message::Message;
 use crate::probe::Probe;
 use crate::settings::{Settings, Webhook};
@@ -172,6 +172,7 @@ fn state_of(other: &OtherBalancer) -> Option<&AlertState> {
 struct Driver {
     inputs: Inputs,
     core: Core,
+    pages: AwaitedPages,
     started: Instant,
     /// Passes each new version of the known alerts to the task [`keep_saved`], which writes it to the state file.
     saved: watch::Sender<Ledger>,
@@ -191,7 +192,15 @@ impl Driver {
         ledger.merge(&saved, clock());
 
         let core = Core::new(inputs.name.clone(), inputs.id, &ledger, clock(), fastrand::u64(..));
-        Self { inputs, core, started: Instant::now(), saved: watch::Sender::new(saved), post: None, post_error: None }
+        Self {
+            inputs,
+            core,
+            pages: AwaitedPages::default(),
+            started: Instant::now(),
+            saved: watch::Sender::new(saved),
+            post: None,
+            post_error: None,
+        }
     }
 
     fn now(&self) -> Now {
@@ -215,6 +224,7 @@ impl Driver {
             self.core.merge(&last.ledger, clock());
         }
 
+        self.pages.update(self.core.state(), &self.inputs.pools.get());
         let message = self.core.update(&self.view(others, after, webhook.is_some(), probe));
         self.save();
         if self.inputs.balancers.own().get().alerts.as_ref() != Some(self.core.state()) {

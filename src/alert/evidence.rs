@@ -1,9 +1,10 @@
 //! Finds the things that alerts wait for in a balancer's view of the cluster. This module does no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use scrimp_model::alert::{Alert, Awaited, PageName, Subject};
+use scrimp_model::alert::{Alert, AlertState, Awaited, PageName, Subject};
+use scrimp_model::backend::{GoodPaths, PathHash};
 use scrimp_model::member::Roster;
 use scrimp_model::pool::{Pools, Route, WorkerFate};
 use scrimp_report::{CertificateReport, CertificateState};
@@ -46,11 +47,10 @@ pub(crate) fn collect(
     }
 
     for alert in alerts {
-        if let (Subject::Site(site, _), Some(Awaited::Page(page))) = (&alert.subject, alert.awaited()) {
-            let site = site.to_string();
-            if pools.routes.iter().any(|route| route.site_name() == site && has_worked(route, &page)) {
-                all.insert(Awaited::Page(page), Evidence::Seen);
-            }
+        if let Some(Awaited::Page(page)) = alert.awaited()
+            && entries(&alert.subject, &page, pools).iter().any(|(paths, hash)| paths.contains(*hash))
+        {
+            all.insert(Awaited::Page(page), Evidence::Seen);
         }
     }
 
@@ -75,16 +75,46 @@ pub(crate) fn collect(
     all
 }
 
-/// Whether the application of `route` has served `page` since this process started, and since an alarm about that page
-/// last timed out.
-fn has_worked(route: &Route, page: &PageName) -> bool {
-    let (Some(backend), Some((method, host, path))) = (route.pool.backends.first(), page.parts()) else { return false };
+/// The pages that alerts wait for.
+#[derive(Debug, Default)]
+pub(crate) struct AwaitedPages(BTreeSet<PageName>);
+
+impl AwaitedPages {
+    /// Forgets the successes of each page that another balancer has newly reported. This balancer may have last served
+    /// the page before it broke, which proves no recovery. Call it before [`collect`].
+    pub(crate) fn update(&mut self, state: &AlertState, pools: &Pools) {
+        let known = std::mem::take(&mut self.0);
+        for alert in state.ledger.alerts().iter().filter(|alert| !alert.is_over()) {
+            let Some(Awaited::Page(page)) = alert.awaited() else { continue };
+
+            if !known.contains(&page) && !state.present.contains(&alert.subject) {
+                for (paths, hash) in entries(&alert.subject, &page, pools) {
+                    paths.forget(hash);
+                }
+            }
+            self.0.insert(page);
+        }
+    }
+}
+
+/// Returns the entries that a success of `page` can have among the paths of the site `subject` that have worked.
+fn entries<'a>(subject: &Subject, page: &PageName, pools: &'a Pools) -> Vec<(&'a GoodPaths, PathHash)> {
+    let Subject::Site(site, _) = subject else { return Vec::new() };
+    let site = site.to_string();
+
+    let routes = pools.routes.iter().filter(|route| route.site_name() == site);
+    routes.flat_map(|route| entries_of_route(route, page)).collect()
+}
+
+fn entries_of_route<'a>(route: &'a Route, page: &PageName) -> Vec<(&'a GoodPaths, PathHash)> {
+    let (Some(backend), Some((method, host, path))) = (route.pool.backends.first(), page.parts()) else {
+        return Vec::new();
+    };
     let paths = backend.load.app().good_paths();
 
     // The cache has the path as the application gets it, so perhaps after `strip-path`, and with a `?` for any query.
     let stripped = path.strip_prefix(route.path.as_str().trim_end_matches('/')).unwrap_or(path);
     let stripped = if stripped.is_empty() { "/" } else { stripped };
-    let mut lines =
-        [path, stripped].into_iter().flat_map(|path| ["", "?"].map(|query| format!("{method} {path}{query}")));
-    lines.any(|line| paths.contains(paths.hash(host.as_bytes(), line.as_bytes())))
+    let lines = [path, stripped].into_iter().flat_map(|path| ["", "?"].map(|query| format!("{method} {path}{query}")));
+    lines.map(|line| (paths, paths.hash(host.as_bytes(), line.as_bytes()))).collect()
 }

@@ -328,26 +328,36 @@ fn failing_page_recovers_only_when_it_works() {
         let status = if request.line.starts_with("POST") { shared.load(Ordering::SeqCst) } else { 200 };
         Some(format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n").into_bytes())
     });
+    let post = |address: SocketAddr| {
+        let request = b"POST /cart HTTP/1.1\r\nhost: shop.test\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+        let mut client = TcpStream::connect(address).unwrap();
+        client.write_all(request).unwrap();
+        read_all(&client).unwrap();
+    };
     let post_until = |count: usize| {
         until_within("the next message", PATIENCE * 4, || {
-            let mut client = TcpStream::connect(site.listen).unwrap();
-            client
-                .write_all(b"POST /cart HTTP/1.1\r\nhost: shop.test\r\ncontent-length: 0\r\nconnection: close\r\n\r\n")
-                .unwrap();
-            read_all(&client).unwrap();
+            post(site.listen);
             site.hook.told(WEB).len() >= count
         });
     };
 
     let mut lb = site.balancer("lb1");
+    let second_ip = Cluster::new().ip;
+    let second_address = SocketAddr::from((second_ip, site.listen.port()));
+    let second = site.cluster.balancer_at(second_ip, "lb2", &site.hook.settings(), &[]);
     let _backend = site.backend("web1", &origin);
     lb.wait_ready_backends("web", 1);
-    (0..5).for_each(|_| post_until(0));
+    second.wait_ready_backends("web", 1);
+    [site.listen, second_address].repeat(5).into_iter().for_each(post);
     cart_status.store(500, Ordering::SeqCst);
     post_until(1);
     site.wait_noted(&lb);
+    site.wait_noted(&second);
 
+    // The second balancer has seen the page work, but only before it failed.
     lb.kill();
+    second.wait_problem(&["is still open: POST shop.test/cart has not worked since"]);
+
     let lb = site.balancer("lb1");
     lb.wait_ready_backends("web", 1);
     lb.wait_problem(&["is still open: POST shop.test/cart has not worked since"]);
