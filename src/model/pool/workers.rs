@@ -114,7 +114,8 @@ impl KnownWorkers {
                 _ if removed.contains(node) => WorkerFate::Deleted,
                 // A machine that returns without its worker may have lost its files, so the worker stays lost.
                 WorkerFate::Lost(_) => continue,
-                WorkerFate::Running if offering.contains(node) => WorkerFate::Deleted,
+                // Only a balancer that has watched the machine can tell a deletion from such a return.
+                WorkerFate::Running if saw_running(key) && offering.contains(node) => WorkerFate::Deleted,
                 WorkerFate::Running => WorkerFate::Lost(now),
             };
             worker.fate = fate;

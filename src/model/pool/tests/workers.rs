@@ -64,7 +64,7 @@ fn only_the_last_machine_of_a_worker_is_missed() {
     let later = now + MINUTE * 3;
     let members = [without];
     let stale = after(&none, &[copied(&both, now, later)], &members, later);
-    assert_eq!(lost(&stale), ["n2"]);
+    assert_eq!(lost(&stale), ["n1", "n2"], "it has not seen the deletion");
     for (own, other) in [(&stale, &deleted), (&deleted, &stale)] {
         assert_eq!(lost(&after(own, &[copied(other, now, later)], &members, later)), [""; 0]);
     }
