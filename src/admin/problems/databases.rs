@@ -37,7 +37,7 @@ fn problem(app: &AppName, Database { waiting, .. }: &Database) -> Option<Problem
             format!("the balancers have not chosen {nodes} for the database {app}, so it gets no connections"),
             format!(
                 "if it has the newest data, run `scrimp undrain {app}` there, with `--force` if the last machine is gone. \
-                 The balancers must reach each other over TCP"
+                 The balancers must reach each other over TCP. A new one that reaches none of its seeds waits for `scrimp admit`"
             ),
         ),
     };
