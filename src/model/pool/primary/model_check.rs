@@ -146,6 +146,15 @@ fn missed_move_is_safe() {
         .assert_safe();
 }
 
+/// A balancer and the old machine have both missed the move, and meet before they hear from the other balancer.
+#[test]
+fn return_after_a_forced_move_is_safe() {
+    let allows =
+        |action| matches!(action, Action::StopBalancer(1) | Action::Crash(0) | Action::Undrain(1, Promotion::Forced));
+    Exploration { allows, ..Exploration::new(Cluster::with_standby, short_or_full(1, 3), Messages::Late) }
+        .assert_safe();
+}
+
 /// Proves that the exploration can fail. With this rule, a balancer that has missed a move makes the new primary a
 /// standby for good.
 #[test]

@@ -173,10 +173,13 @@ impl Cluster {
             return;
         }
 
-        // Exemption 2: neither the balancer nor the machine knows of the move.
+        // Exemption 2: neither the machine nor a running balancer knows of the move. By exemption 1, a balancer that is
+        // out of reach does not count.
         let offer = self.balancers[balancer].inputs.offers[machine];
         let has_machine_told = offer.is_some_and(|offer| offer.knows_move && !offer.is_down);
-        let is_move_unknown = !self.knows_last_choice(balancer) && !has_machine_told;
+        let can_ask_peer = self.balancers[1 - balancer].is_running && !self.audit.is_apart.contains(&true);
+        let does_peer_know = can_ask_peer && self.knows_last_choice(1 - balancer);
+        let is_move_unknown = !self.knows_last_choice(balancer) && !does_peer_know && !has_machine_told;
 
         // Exemption 3: a balancer that had missed a move has chosen again.
         let is_overruled = self.audit.fork == Fork::Overruled;
