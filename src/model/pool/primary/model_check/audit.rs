@@ -3,7 +3,7 @@
 //! The numbered exemptions are the unsafe histories in `deploy/docs/guides/database.md`. Change both together.
 
 use super::cluster::{BALANCERS, Balancer, Cluster, MACHINES, Network};
-use super::rules::Decision;
+use super::rules::{Decision, Peer};
 use crate::app::Promotion;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -173,11 +173,13 @@ impl Cluster {
             return;
         }
 
-        // Exemption 2: neither the machine nor a running balancer knows of the move. By exemption 1, a balancer that is
-        // out of reach does not count.
+        // Exemption 2: neither the machine nor a running balancer knows of the move. A balancer does not count
+        // while it is out of reach, or has just returned and is still taken for down.
         let offer = self.balancers[balancer].inputs.offers[machine];
         let has_machine_told = offer.is_some_and(|offer| offer.knows_move && !offer.is_down);
-        let can_ask_peer = self.balancers[1 - balancer].is_running && !self.audit.is_apart.contains(&true);
+        let is_peer_noticed = self.balancers[balancer].inputs.peer != Peer::Down;
+        let can_ask_peer =
+            self.balancers[1 - balancer].is_running && is_peer_noticed && !self.audit.is_apart.contains(&true);
         let does_peer_know = can_ask_peer && self.knows_last_choice(1 - balancer);
         let is_move_unknown = !self.knows_last_choice(balancer) && !does_peer_know && !has_machine_told;
 
