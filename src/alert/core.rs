@@ -73,6 +73,9 @@ const OUTAGES_MAX: usize = ALERTS_MAX - 1;
 /// the maximum number of missing sites and workers that wait for an alert.
 const REMEMBERED_MAX: usize = 4096;
 
+/// Separates the problems in the text of an alert from the name of the balancer that has raised it.
+const SEEN_BY: &str = " (seen by ";
+
 /// The current time, by two clocks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Now {
@@ -182,6 +185,8 @@ pub(crate) struct Core {
     breaks: BTreeMap<Subject, Break>,
     /// The key that has caused each alert of the ledger, if this process has seen its problem.
     keys: BTreeMap<Subject, KeyOwner>,
+    /// The subjects without an alert of their own that the overflow alert has reported.
+    overflowed: BTreeSet<Subject>,
     open: BTreeMap<Subject, LastSeen>,
     waiting: Waiting,
     /// The subjects of the alerts that already existed when this process started, or resumed after being suspended.
@@ -213,6 +218,7 @@ impl Core {
             ongoing: BTreeMap::new(),
             breaks: BTreeMap::new(),
             keys: BTreeMap::new(),
+            overflowed: BTreeSet::new(),
             open: BTreeMap::new(),
             waiting: Waiting::default(),
             restored: BTreeSet::new(),
@@ -471,22 +477,49 @@ impl Core {
         };
         let new: Vec<_> = self.ongoing.iter().filter(needs_alert).map(describe).collect();
 
-        let mut left_out = Vec::new();
+        let mut left_out = BTreeMap::new();
         for (subject, text, awaited, key) in new {
             if self.has_room(&subject, key) {
                 self.keys.insert(subject.clone(), key);
                 self.open.remove(&subject);
                 self.raise(subject, &text, awaited, view);
             } else {
-                left_out.push(subject.to_string());
+                left_out.insert(subject, key);
             }
         }
 
-        let has_overflow = !left_out.is_empty();
-        if has_overflow && !self.has_open_alert(&overflow()) {
-            self.raise(overflow(), &left_out.join(", "), Awaited::Observer(self.name.clone()), view);
+        self.raise_overflow(&left_out, view);
+        !left_out.is_empty()
+    }
+
+    /// Raises the overflow alert for the subjects that were `left_out` of the ledger, and again for each later one.
+    /// Otherwise a backend that keeps this alert open would hide all problems that follow.
+    fn raise_overflow(&mut self, left_out: &BTreeMap<Subject, KeyOwner>, view: &View) {
+        self.overflowed.retain(|subject| left_out.contains_key(subject));
+        let open = self.state.ledger.get(&overflow()).filter(|alert| !alert.is_over());
+        let is_new = |subject: &Subject| open.is_none() || !self.overflowed.contains(subject);
+
+        // The text has room for only a few subjects, so it begins with one of each key.
+        let mut keys = BTreeSet::new();
+        let new = left_out.iter().filter(|(subject, _)| is_new(subject));
+        let (first, rest): (Vec<_>, Vec<_>) = new.partition(|(_, key)| keys.insert(**key));
+
+        // Do not replace a text that the user has not got yet.
+        let is_unsent = open.is_some() && self.due().any(|(alert, _)| alert.subject == overflow());
+        if first.is_empty() || is_unsent {
+            return;
         }
-        has_overflow
+
+        // Another balancer, or the previous process, may have reported the same subjects.
+        let text = open.map(|alert| alert.text.to_string()).unwrap_or_default();
+        let listed: BTreeSet<&str> = text.split(SEEN_BY).take(1).flat_map(|list| list.split(", ")).collect();
+        let names: Vec<String> = first.iter().chain(&rest).map(|(subject, _)| subject.to_string()).collect();
+        let is_reported = names[..first.len()].iter().all(|name| listed.contains(name.as_str()));
+
+        if !is_reported {
+            self.raise(overflow(), &names.join(", "), Awaited::Observer(self.name.clone()), view);
+        }
+        self.overflowed = left_out.keys().cloned().collect();
     }
 
     /// Updates which key has caused each alert of the ledger, including the alerts that other balancers have raised.
@@ -518,7 +551,7 @@ impl Core {
 
     fn raise(&mut self, subject: Subject, text: &str, awaited: Awaited, view: &View) {
         let known = self.known_balancers(view);
-        let text = format!("{text} (seen by {})", self.name).into();
+        let text = format!("{text}{SEEN_BY}{})", self.name).into();
         self.state.ledger.raise(subject, text, awaited, &Vec::from_iter(&known), self.random.u32(..));
     }
 

@@ -556,6 +556,24 @@ fn alerts_of_one_key_leave_room_for_another() {
 }
 
 #[test]
+fn open_overflow_alert_hides_no_later_problem() {
+    let mut world = World::new(0, 2);
+    let shared = |name: String| Subject::Shared(name.into());
+
+    // Many keys fill the ledger.
+    world.problems = (0..100).map(|number| shared(format!("flood{number}"))).collect();
+    world.run(SECOND * 20);
+    let before = world.received.len();
+
+    world.problems.insert(shared("worker mail".to_owned()));
+    world.run(SECOND * 20);
+    assert_eq!(world.received.len(), before + 1);
+
+    let alert = world.machines[0].file.get(&overflow()).unwrap();
+    assert!(alert.text.to_string().starts_with("worker mail"), "{}", alert.text);
+}
+
+#[test]
 fn application_that_vanishes_is_down_until_it_returns() {
     for (seconds, expected) in [(10, &[][..]), (59, &BOTH)] {
         let mut world = World::new(0, 2);
