@@ -530,7 +530,7 @@ impl Https {
         self.report.send_if_modified(|old| {
             let is_new = **old != report;
             if is_new {
-                set_problems(&report, self.now().clock);
+                set_problems(&report, &pools, self.now().clock);
                 *old = Arc::new(report);
             }
             is_new
@@ -564,13 +564,15 @@ async fn choose_validation(
 
 /// Shows the certificate problems from `reports` in this node's status. An overdue renewal is logged again whenever its
 /// message changes.
-fn set_problems(reports: &[CertificateReport], now: SystemTime) {
+fn set_problems(reports: &[CertificateReport], pools: &Pools, now: SystemTime) {
     /// The problem that a domain has no certificate from the CA, or that its certificate is not being renewed or
     /// served.
     const AUTOMATIC_HTTPS: Kind = Kind::new("automatic-https", Alerting::Shared("certificate"));
 
+    let owners = names::owners(pools);
     AUTOMATIC_HTTPS.set(reports.iter().filter_map(|report| {
-        let problem = report.to_problem()?.awaits(Awaited::Certificate(report.names.join(", ").into()));
+        let owner = report.names.first().and_then(|name| owners.get(name)).copied().unwrap_or_default();
+        let problem = report.to_problem()?.owned_by(owner).awaits(Awaited::Certificate(report.names.join(", ").into()));
         let is_overdue = report.state.renews().is_some_and(|at| at.get() < now);
         Some(if is_overdue { problem.logged_again_with_text() } else { problem })
     }));

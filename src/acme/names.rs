@@ -8,6 +8,7 @@ use scrimp_model::app::Transport;
 use scrimp_model::certificate::{CertificateName, covers};
 use scrimp_model::name::{DomainPattern, Hostname};
 use scrimp_model::pool::{Pools, Route};
+use scrimp_model::share::Owner;
 use scrimp_report::{CertificateReport, CertificateState};
 use scrimp_sys::local_address::is_public as is_on_internet;
 
@@ -125,6 +126,11 @@ pub(super) fn left_out(
         state: CertificateState::LeftOut { reason: reason.to_string() },
         ..CertificateReport::default()
     })
+}
+
+/// Returns the share that is charged for the problems of each domain's certificate.
+pub(super) fn owners(pools: &Pools) -> BTreeMap<String, Owner> {
+    sites(pools).map(|(domain, route)| (domain.to_string(), route.pool.owner)).collect()
 }
 
 /// Returns the routes that browsers reach by a domain, each with that domain.

@@ -18,7 +18,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 
 use crate::member::Member;
 use crate::name::AppName;
-use crate::pass::Origin;
+use crate::pass::{Origin, Pass};
 
 /// The holder of one share of a balancer: a backend's key, identified by a hash of the name for which it was issued.
 ///
@@ -35,12 +35,17 @@ impl KeyOwner {
     /// together, because a thief of that invitation can get any number of keys.
     #[must_use]
     pub fn of(member: &Member) -> Self {
-        let name = match member.pass.as_deref().map(|pass| (&pass.origin, &pass.node)) {
-            Some((Origin::Reusable(invitation), _)) => Some(&invitation.name),
-            Some((_, node)) => Some(&node.name),
-            None => member.name.as_ref(),
-        };
-        name.map_or(Self::BALANCER, |name| Self::named(name.as_str()))
+        let by_name = || member.name.as_ref().map_or(Self::BALANCER, |name| Self::named(name.as_str()));
+        member.pass.as_deref().map_or_else(by_name, Self::of_pass)
+    }
+
+    /// Like [`KeyOwner::of`], for the member with this credential.
+    #[must_use]
+    pub fn of_pass(pass: &Pass) -> Self {
+        match &pass.origin {
+            Origin::Reusable(invitation) => Self::named(invitation.name.as_str()),
+            Origin::ClusterKey | Origin::Invitation => Self::named(pass.node.name.as_str()),
+        }
     }
 
     /// Returns the share of the node or reusable invitation with this name.

@@ -6,7 +6,7 @@
 //! balancer reports whether the node's applications are available. From the open watches, the balancer knows which
 //! nodes use an application.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
 use std::io;
 use std::net::Ipv6Addr;
@@ -21,6 +21,7 @@ use scrimp_model::backend::{Backend, BackendHealth, Lease};
 use scrimp_model::name::AppName;
 use scrimp_model::pass::{Origin, Pass};
 use scrimp_model::pool::Pools;
+use scrimp_model::share::KeyOwner;
 use scrimp_report::problem::{Alerting, Kind};
 use scrimp_report::{Availability, UseReport};
 use scrimp_sys::time::sleep_until;
@@ -192,16 +193,17 @@ impl Broker {
             node: pass.node.name.clone(),
             state: self.state(pass, app),
         };
-        let reports = Vec::from_iter(uses.map(report).collect::<BTreeSet<_>>());
+        let reports: BTreeMap<_, _> = uses.map(|used @ (pass, _)| (report(used), KeyOwner::of_pass(pass))).collect();
 
         for (kind, is_forbidden) in [(UNAVAILABLE, false), (NOT_ALLOWED, true)] {
-            let of_kind = reports.iter().filter(|report| (report.state == Availability::NotAllowed) == is_forbidden);
-            let by_subject =
-                of_kind.filter_map(UseReport::problem).map(|problem| (problem.subject().to_owned(), problem));
+            let of_kind =
+                reports.iter().filter(|(report, _)| (report.state == Availability::NotAllowed) == is_forbidden);
+            let problems = of_kind.filter_map(|(report, key)| Some(report.problem()?.owned_by(key.site(&report.app))));
+            let by_subject = problems.map(|problem| (problem.subject().to_owned(), problem));
             kind.set(by_subject.collect::<BTreeMap<_, _>>().into_values());
         }
 
-        self.reports.send_if_new(Arc::new(reports));
+        self.reports.send_if_new(Arc::new(reports.into_keys().collect()));
     }
 
     /// Returns whether a node can use an application. A node without permission always gets `NotAllowed`, so that it

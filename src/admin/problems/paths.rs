@@ -62,9 +62,9 @@ fn without_tunnel(roster: &Roster, pools: &Pools, now: Instant) -> Vec<Problem> 
             && endpoint.condition.app_state == AppState::Ready
             && now.saturating_duration_since(endpoint.condition.since) >= DIAL_TIME
     };
-    let problem = |Endpoint { node_name: node, .. }: &Endpoint| {
+    let problem = |Endpoint { node_name: node, owner, .. }: &Endpoint| {
         let remedy = format!("allow TCP {} to {}", me.port(), me.ip());
-        let problem = Problem::new(node, format!("{node} has no tunnel")).with_remedy(remedy);
+        let problem = Problem::new(node, format!("{node} has no tunnel")).with_remedy(remedy).owned_by(*owner);
         (node.clone(), problem.awaits(Awaited::Backend(node.clone())))
     };
 
