@@ -14,7 +14,8 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
+use std::hash::{BuildHasher as _, Hash, RandomState};
+use std::sync::LazyLock;
 
 use crate::member::Member;
 use crate::name::AppName;
@@ -22,8 +23,8 @@ use crate::pass::{Origin, Pass};
 
 /// The holder of one share of a balancer: a backend's key, identified by a hash of the name for which it was issued.
 ///
-/// A renewed key therefore keeps its share. An attacker cannot aim for a hash collision, because a balancer assigns the
-/// names. The default is [`KeyOwner::BALANCER`].
+/// A renewed key therefore keeps its share. The hash differs in each process, so it must not be saved or sent.
+/// The default is [`KeyOwner::BALANCER`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyOwner(u32);
 
@@ -61,8 +62,11 @@ impl KeyOwner {
     }
 }
 
+/// Hashes a name with a secret key. A machine chooses its own name when it joins, and with a known hash function it could
+/// find one that has the share of another key within seconds.
 fn hash(name: &str) -> u32 {
-    BuildHasherDefault::<DefaultHasher>::default().hash_one(name) as u32
+    static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+    HASHER.hash_one(name) as u32
 }
 
 /// One site of one key. It decides only whose share is charged: never use it to grant access, or to identify a site.
@@ -370,5 +374,11 @@ mod tests {
             }
             prop_assert!(shares.of(newcomer) >= share(newcomer, &all, limit));
         }
+    }
+
+    #[test]
+    fn chosen_name_does_not_get_the_share_of_another_key() {
+        // These names collide in the low 32 bits of SipHash-1-3 with a key of zeros.
+        assert_ne!(KeyOwner::named("4gm5a1j"), KeyOwner::named("shop-01"));
     }
 }
