@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::member::{Member, MemberState, Reach, Roster};
 use crate::name::{NodeName, ProgramName, Release, SiteName};
+use crate::share::KeyOwner;
 
 /// Maximum number of workers in a node's offer. A node has at most 16 programs, and during a deploy the old and the new
 /// ones may all exist.
@@ -62,6 +63,12 @@ pub struct WorkerInstance<'a> {
 }
 
 impl WorkerInstance<'_> {
+    /// Returns the share of the worker's node.
+    #[must_use]
+    pub fn key(&self) -> KeyOwner {
+        KeyOwner::of(self.member)
+    }
+
     /// Whether the worker's node is running.
     #[must_use]
     pub fn is_present(&self) -> bool {

@@ -6,7 +6,6 @@ use scrimp_model::alert::Awaited;
 use scrimp_model::member::{MemberState, Roster};
 use scrimp_model::name::{NodeName, ProgramName};
 use scrimp_model::pool::KnownWorkers;
-use scrimp_model::share::KeyOwner;
 use scrimp_model::worker::{WorkerInstance, WorkerState};
 use scrimp_report::list_names;
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
@@ -25,23 +24,24 @@ pub(super) fn set<'a>(board: &Board, roster: &'a Roster, known: &KnownWorkers, n
 
     let lost: Vec<_> = known.recently_lost(now).collect();
     let by_name = || lost.chunk_by(|(one, _), (other, _)| one == other);
-    board.set(MISSING, by_name().filter_map(|same_name| missing(same_name, roster)));
+    board.set(MISSING, by_name().filter_map(|same_name| missing(same_name, roster, known)));
 
     let reported: Vec<_> = by_name().flat_map(|same_name| same_name.iter().take(scrimp_report::NAMES_MAX)).collect();
     let names = roster.members.iter().filter_map(|member| member.name.as_ref());
     names.filter(|name| reported.iter().any(|(_, node)| node == name)).collect()
 }
 
-fn failing(WorkerInstance { worker, node, .. }: &WorkerInstance<'_>) -> Problem {
+fn failing(instance: &WorkerInstance<'_>) -> Problem {
+    let WorkerInstance { worker, node, .. } = instance;
     let name = &worker.name;
     Problem::new(format_args!("{name} of {node}"), format!("the worker {name} on {node} keeps exiting"))
         .with_remedy(format!("run `scrimp status` and `journalctl -t {name}` on {node}"))
-        .owned_by(KeyOwner::named(node.as_str()).into())
+        .owned_by(instance.key().into())
         .awaits(Awaited::Worker(name.clone(), (*node).clone()))
 }
 
 /// Returns the problem of a worker that was `lost` on these machines.
-fn missing(lost: &[(&ProgramName, &NodeName)], roster: &Roster) -> Option<Problem> {
+fn missing(lost: &[(&ProgramName, &NodeName)], roster: &Roster, known: &KnownWorkers) -> Option<Problem> {
     let (name, first_node) = *lost.first()?;
     let cause = |node: &NodeName| match roster.last_runs().find(|member| member.name.as_ref() == Some(node)) {
         Some(member) if member.is_running() => format!("{node} has returned without it"),
@@ -52,6 +52,6 @@ fn missing(lost: &[(&ProgramName, &NodeName)], roster: &Roster) -> Option<Proble
 
     let remedy = "start scrimp there, or deploy its site to another machine. `scrimp remove` forgets a machine";
     let problem = Problem::new(name, format!("no machine runs the worker {name}: {causes}")).with_remedy(remedy);
-    let owner = KeyOwner::named(first_node.as_str()).into();
+    let owner = known.key(name, first_node).into();
     Some(problem.owned_by(owner).awaits(Awaited::Worker(name.clone(), first_node.clone())))
 }

@@ -3,12 +3,14 @@
 //!
 //! Balancers save and share this memory with their routes (`known.rs`). A worker on one machine is one line: its name,
 //! machine, site, state, the Unix time at which that state was seen to begin, and the machine's permissions. The state of
-//! a lost worker is the Unix time at which it was first missed. A later version may append fields.
+//! a lost worker is the Unix time at which it was first missed. The last field is the machine's reusable
+//! invitation, or `*`. A later version may append fields.
 //!
 //! ```text
-//! worker mail web-1 shop running 1798761600 example.com - db
+//! worker mail web-1 shop running 1798761600 example.com - db *
 //! ```
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 use std::time::Instant;
@@ -43,6 +45,8 @@ struct KnownWorker {
     site: Option<SiteName>,
     /// The permissions of the worker's machine.
     permissions: Permissions,
+    /// The reusable invitation with which the worker's machine has joined.
+    invitation: Option<NodeName>,
     fate: WorkerFate,
     /// When a balancer saw `fate` begin. If two balancers disagree, the later time wins.
     changed_at: Instant,
@@ -52,7 +56,22 @@ impl KnownWorker {
     fn running(instance: &WorkerInstance<'_>, since: Instant) -> Self {
         let pass = instance.member.pass.as_ref().filter(|pass| pass.origin != Origin::ClusterKey);
         let permissions = pass.map(|pass| pass.permissions.clone()).unwrap_or_default();
-        Self { site: instance.worker.site.clone(), permissions, fate: WorkerFate::Running, changed_at: since }
+        let invitation = match pass.map(|pass| &pass.origin) {
+            Some(Origin::Reusable(invitation)) => Some(invitation.name.clone()),
+            _ => None,
+        };
+        Self {
+            site: instance.worker.site.clone(),
+            permissions,
+            invitation,
+            fate: WorkerFate::Running,
+            changed_at: since,
+        }
+    }
+
+    /// Returns the share of the worker's machine, whose name is `node`.
+    fn key(&self, node: &NodeName) -> KeyOwner {
+        KeyOwner::named(self.invitation.as_ref().unwrap_or(node).as_str())
     }
 
     /// Whether this worker can do the work of `other`, which has the same name. The name is not enough, because an
@@ -71,6 +90,12 @@ impl KnownWorkers {
     /// Returns the name, the machine and the fate of each worker, sorted by name.
     pub fn fates(&self) -> impl Iterator<Item = (&ProgramName, &NodeName, WorkerFate)> {
         self.0.iter().map(|((name, node), worker)| (name, node, worker.fate))
+    }
+
+    /// Returns the share that is charged for the worker `name` on the machine `node`.
+    #[must_use]
+    pub fn key(&self, name: &ProgramName, node: &NodeName) -> KeyOwner {
+        self.0.get(&(name.clone(), node.clone())).map_or(KeyOwner::BALANCER, |worker| worker.key(node))
     }
 
     /// Returns the name and the machine of each worker that was lost within the last hour, sorted by name. After that
@@ -127,14 +152,18 @@ impl KnownWorkers {
             }
         }
 
-        // If there are too many, the machine with the most loses some. It keeps its lost ones first, and then the newest.
-        let mut others = Vec::from_iter(known);
-        others.sort_by_key(|(_, worker)| (matches!(worker.fate, WorkerFate::Lost(_)), worker.changed_at));
-        let room = KNOWN_MAX.saturating_sub(running.len());
-        others.reverse();
-        keep_fairly(&mut others, room, |((_, node), _)| KeyOwner::named(node.as_str()).into());
-        running.extend(others);
-        Self(running)
+        // If there are too many, the key with the most loses some. It keeps its lost ones first, then those that have
+        // run for longest, and then the newest.
+        let (mut all, mut ended): (Vec<_>, Vec<_>) =
+            known.into_iter().partition(|(_, worker)| matches!(worker.fate, WorkerFate::Lost(_)));
+        let mut running = Vec::from_iter(running);
+        all.sort_by_key(|(_, worker)| Reverse(worker.changed_at));
+        running.sort_by_key(|(_, worker)| worker.changed_at);
+        ended.sort_by_key(|(_, worker)| Reverse(worker.changed_at));
+
+        all.extend(running.into_iter().chain(ended));
+        keep_fairly(&mut all, KNOWN_MAX, |((_, node), worker)| worker.key(node).into());
+        Self(all.into_iter().collect())
     }
 
     /// Parses the workers in `text`, which comes from [`Pools::known_routes`](super::Pools::known_routes). Skips all other
@@ -143,7 +172,9 @@ impl KnownWorkers {
     pub fn read(text: &str, start: Start, now: Instant) -> Self {
         let read_line = |line: &str| {
             let words: Vec<&str> = line.strip_prefix("worker ")?.strip_suffix('\n')?.split(' ').collect();
-            let [name, node, site, fate, changed_at, domains, offers, uses, ..] = words[..] else { return None };
+            let [name, node, site, fate, changed_at, domains, offers, uses, invitation, ..] = words[..] else {
+                return None;
+            };
 
             let fate = match fate {
                 "running" => WorkerFate::Running,
@@ -155,7 +186,10 @@ impl KnownWorkers {
             let domains = if domains == "*" { None } else { Some(read_list(domains)?) };
             let permissions = Permissions { domains, offers: read_list(offers)?, uses: read_list(uses)? };
 
-            let worker = KnownWorker { site, permissions, fate, changed_at: read_time(changed_at, start)?.min(now) };
+            let invitation = if invitation == "*" { None } else { Some(invitation.parse().ok()?) };
+            let changed_at = read_time(changed_at, start)?.min(now);
+
+            let worker = KnownWorker { site, permissions, invitation, fate, changed_at };
             Some(((name.parse().ok()?, node.parse().ok()?), worker))
         };
 
@@ -177,7 +211,8 @@ impl KnownWorkers {
             let Permissions { domains, offers, uses } = &worker.permissions;
             let domains = domains.as_deref().map_or_else(|| "*".to_owned(), write_list);
             let [offers, uses] = [offers, uses].map(|apps| write_list(apps));
-            format!("worker {name} {node} {site} {fate} {changed_at} {domains} {offers} {uses}\n")
+            let invitation = worker.invitation.as_ref().map_or("*", NodeName::as_str);
+            format!("worker {name} {node} {site} {fate} {changed_at} {domains} {offers} {uses} {invitation}\n")
         })
     }
 }
@@ -202,7 +237,8 @@ mod tests {
         let start = (Instant::now(), UNIX_EPOCH);
         let read = |text: &str| KnownWorkers::read(text, start, start.0).lines(start).collect::<String>();
 
-        let text = "worker jobs web-2 * replaced 0 * - -\nworker mail web-1 shop 0 0 *.a.example,b.example - db\n";
+        let text =
+            "worker jobs web-2 * replaced 0 * - - *\nworker mail web-1 shop 0 0 *.a.example,b.example - db web\n";
         assert_eq!(check_text("state-workers", Growth::Lines, text, |text| Some(read(text))), text);
     }
 }

@@ -1,7 +1,8 @@
 //! Tests that a balancer misses a worker until it runs again, or until the user has deleted it.
 
 use super::*;
-use crate::worker::Worker;
+use crate::pass::{Origin, Pass};
+use crate::worker::{WORKERS_MAX, Worker};
 
 const MINUTE: Duration = Duration::from_mins(1);
 
@@ -68,4 +69,26 @@ fn only_the_last_machine_of_a_worker_is_missed() {
     for (own, other) in [(&stale, &deleted), (&deleted, &stale)] {
         assert_eq!(lost(&after(own, &[copied(other, now, later)], &members, later)), [""; 0]);
     }
+}
+
+#[test]
+fn machines_of_one_reusable_invitation_hide_no_lost_worker_of_another_key() {
+    let now = Instant::now();
+    let shop = with_mail(&Node { domains: Some(&["shop.example"]), ..node(1, &[]) });
+
+    let worker =
+        |number| Worker { name: format!("a{number}").parse().unwrap(), site: None, release: None, is_failing: false };
+    let offer = Arc::new(Offer { workers: (0..WORKERS_MAX).map(worker).collect(), ..Offer::default() });
+    let invitation = crate::pass::Removals::default().issue(crate::key::KeyId::default(), &"fleet".parse().unwrap());
+    let stolen = |id| {
+        let member = Node { domains: Some(&["other.example"]), ..node(id, &[]) }.member();
+        let pass = Pass { origin: Origin::Reusable(invitation.clone()), ..Pass::clone(member.pass.as_ref().unwrap()) };
+        Member { pass: Some(Arc::new(pass)), offer: Some(Arc::clone(&offer)), ..member }
+    };
+    let flood: Vec<Member> = (2..140).map(stolen).collect();
+
+    let running = after(&KnownWorkers::default(), &[], &[shop], now);
+    let flooded = after(&running, &[], &flood, now);
+    assert_eq!(lost(&flooded), ["n1"]);
+    assert_eq!(lost(&copied(&flooded, now, now)), ["n1"]);
 }
