@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use aws_lc_rs::hmac;
 use scrimp_gossip::Gossip;
@@ -209,7 +209,7 @@ impl Reader for KnownRoutes {
             String::from_utf8_lossy(&text).into_owned()
         };
         self.elections.send_modify(|elections| {
-            elections.insert(node, Elections::read(&text));
+            elections.insert(node, Elections::read_at(&text, SystemTime::now()));
         });
         self.unread.send_modify(|texts| {
             texts.insert(Source::Balancer(node), text);

@@ -25,6 +25,7 @@ mod model_check;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +36,9 @@ use crate::name::{AppName, NodeName};
 
 /// Maximum number of databases for which the state is remembered even while no node offers them.
 const DATABASES_MAX: usize = 1024;
+
+/// The highest plausible term in 1970. The limit grows by one each second: see [`Elections::read_at`].
+const TERM_MAX_AT_EPOCH: u64 = 1 << 32;
 
 /// The offer of an internal application by one node.
 #[derive(Debug, Clone)]
@@ -350,6 +354,20 @@ impl Elections {
         Self(text.split_inclusive('\n').filter_map(read_line).collect())
     }
 
+    /// Like [`Elections::read`], but skips the terms that are impossibly high at the time `now`.
+    ///
+    /// A compromised balancer could otherwise send the highest term, after which no machine could ever be chosen again,
+    /// even with a new cluster key. A fixed limit would only be a new highest term, so this one grows with the clock.
+    #[must_use]
+    pub fn read_at(text: &str, now: SystemTime) -> Self {
+        let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let term_max = TERM_MAX_AT_EPOCH.saturating_add(seconds);
+
+        let mut elections = Self::read(text);
+        elections.0.retain(|_, election| election.term <= term_max);
+        elections
+    }
+
     /// Advances the election of each database's primary by one step. Returns the next state, and a [`Database`] for
     /// each offered application that needs a primary instead of load balancing.
     pub(super) fn next(
@@ -500,5 +518,17 @@ mod tests {
         assert!(is_served("primary db 1 db-1 db-1 \n", &starting));
         assert!(!is_served("primary db 1 db-1 db-1 shared\n", &starting));
         assert!(is_served("primary db 1 db-1 db-1 shared\n", &upgrading));
+    }
+
+    #[test]
+    fn each_accepted_term_can_be_followed_by_another() {
+        let is_accepted = |term: u64, seconds| {
+            let now = UNIX_EPOCH + std::time::Duration::from_secs(seconds);
+            !Elections::read_at(&format!("primary db {term} - - contested\n"), now).0.is_empty()
+        };
+
+        assert!(!is_accepted(u64::MAX, 1_800_000_000));
+        assert!(is_accepted(TERM_MAX_AT_EPOCH, 0) && !is_accepted(TERM_MAX_AT_EPOCH + 1, 0));
+        assert!(is_accepted(TERM_MAX_AT_EPOCH + 1, 1));
     }
 }
