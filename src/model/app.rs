@@ -438,6 +438,7 @@ impl App {
         settings.stays_drained = true;
         settings.has_wrong_status = true;
         settings.promotion = if self.is_internal() { Promotion::Forced } else { Promotion::None };
+        // An offer has either this term or `primary_term`, which takes the same space.
         settings.standby_term = self.is_database().then_some(u64::MAX);
 
         let longest_release = || "x".repeat(crate::name::RELEASE_BYTES_MAX).parse().ok();

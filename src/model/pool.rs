@@ -108,7 +108,7 @@ pub use offers::ProgramPair;
 pub use origin::{Origin, Validity};
 pub use pace::OfferPace;
 pub use paths::{Addresses, Path};
-pub use primary::{Database, Elections, PrimaryChoice, Votes, WaitingOffer, next_standby};
+pub use primary::{Database, Elections, PrimaryChoice, Votes, WaitingOffer, next_primary_term, next_standby};
 pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
 pub use snapshot::{MissingPool, Snapshot};
 pub use verdicts::UPGRADE_HINT;

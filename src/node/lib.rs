@@ -302,7 +302,7 @@ impl Node {
         let (offering, checks) =
             Offering::new(&self.gossip, self.notices.subscribe(), apps, own_feedback, self.closed.clone());
         let offering = offering.with_saved_drains(self.config.state.file("drained"));
-        let offering = offering.with_saved_standbys(self.config.state.file("databases"));
+        let offering = offering.with_saved_terms(self.config.state.file("databases"));
         let offering = offering.with_saved_deletions(self.config.state.file("deleted"), &self.config.apps);
         self.spawn(checks);
         self.spawn_until_closed(offering.clone().follow_elections());

@@ -77,8 +77,8 @@ pub struct Offering {
     /// If this node is a balancer that serves clients: its feedback on the applications that it offers itself, which
     /// drains wait for. Otherwise `None`.
     own_feedback: Option<watch::Receiver<OwnFeedback>>,
-    /// The state file that keeps the standbys across restarts.
-    standby_file: Option<StateFile>,
+    /// The state file that keeps the terms of the databases across restarts.
+    terms_file: Option<StateFile>,
     /// Held while a `scrimp undrain` asks the balancers for a database, so that two of them do not interleave.
     promotion_lock: Arc<Mutex<()>>,
     /// Held while the offer has the query of a deploy.
@@ -155,8 +155,8 @@ struct Apps {
     deleted: Vec<AppName>,
     /// The databases for which a `scrimp undrain` in progress asks that this node becomes the primary.
     promotions: BTreeMap<AppName, Promotion>,
-    /// The databases of which this machine is a standby, each with the latest term in which another was the primary.
-    standbys: BTreeMap<AppName, u64>,
+    /// For each database, whether this machine is its primary or a standby.
+    terms: BTreeMap<AppName, database::Terms>,
 }
 
 /// Information about one execution of a program. When scrimp upgrades itself, it passes this to its new version as
@@ -269,7 +269,7 @@ impl Offering {
             published: Published::default(),
             deploys: watch::Sender::default(),
             own_feedback,
-            standby_file: None,
+            terms_file: None,
             promotion_lock: Arc::default(),
             query_lock: Arc::default(),
         };
@@ -328,7 +328,11 @@ impl Offering {
             // Copy the persistent drains and the standbys of databases from the backend on this machine. While that
             // backend restarts, this balancer offers the databases in its place, and they must not get connections then.
             for database in backend_apps.iter().filter(|app| app.is_database()) {
-                self.set_standby(&database.name, database.settings.standby_term);
+                let terms = database::Terms {
+                    standby: database.settings.standby_term,
+                    primary: database.settings.primary_term,
+                };
+                self.set_terms(&database.name, terms);
 
                 let state = database.settings.stays_drained.then_some(AppState::Draining);
                 let names = std::slice::from_ref(&database.name);
@@ -561,7 +565,8 @@ impl Offering {
             let release = program_release.or(file_release);
             let stays_drained = persistent.of(&app.name).is_some();
             let promotion = if app.is_internal() { apps.promotions.get(&app.name).copied() } else { None };
-            let standby_term = if database::can_be_standby(app) { apps.standbys.get(&app.name).copied() } else { None };
+            let terms =
+                if database::can_be_standby(app) { apps.terms_of(&app.name) } else { database::Terms::default() };
 
             let settings = app.settings_mut();
             settings.is_local_only = is_local_only;
@@ -569,7 +574,8 @@ impl Offering {
             settings.stays_drained = stays_drained;
             settings.has_wrong_status = *has_wrong_status;
             settings.promotion = promotion.unwrap_or_default();
-            settings.standby_term = standby_term;
+            settings.standby_term = terms.standby;
+            settings.primary_term = terms.primary;
         }
     }
 

@@ -136,6 +136,10 @@ pub struct AppSettings {
     /// backend sets this at runtime; it cannot be configured.
     #[serde(skip)]
     pub standby_term: Option<u64>,
+    /// Unless this machine is a standby of the database: the latest term in which it was the primary. The backend sets
+    /// this at runtime; it cannot be configured.
+    #[serde(skip)]
+    pub primary_term: Option<u64>,
     /// Whether the application does not listen at its node's address, so that only the tunnel reaches it. The backend
     /// finds that out; it is not a key of the configuration.
     #[serde(skip)]
@@ -184,6 +188,7 @@ impl AppSettings {
             has_health_port,
             promotion,
             standby_term,
+            primary_term,
             is_local_only,
             unknown: _,
             ignored: _,
@@ -228,6 +233,7 @@ impl AppSettings {
             // which is already reported if a template does not apply it.
             Field::optional(44, "cache-ignore", cache_ignore, HTTP).not_for_templates(),
             Field::optional(45, "standby", standby_term, &[Tcp]).not_for_templates(),
+            Field::optional(46, "primary", primary_term, &[Tcp]).not_for_templates(),
         ];
 
         fields.extend(root.fields().into_iter().filter(|field| !field.is_only_in_rules));
@@ -293,6 +299,7 @@ impl AppSettings {
             has_health_port: false,
             promotion: Promotion::None,
             standby_term: None,
+            primary_term: None,
             is_local_only: false,
             unknown: None,
             ignored: Vec::new(),

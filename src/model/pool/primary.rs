@@ -9,6 +9,8 @@
 //! 4. A balancer uses the primary only after all running balancers have adopted its term, and so left the old one.
 //! 5. It then sends its [`PrimaryChoice`] to the machines. The others become *standbys*, and save that with the term. No
 //!    balancer uses a standby, even one that has missed the move. A later term ends a standby: see [`next_standby`].
+//! 6. The primary saves its term too. A balancer that is not using its own primary, and sees a later term in another
+//!    machine's offer, has missed a move. It uses neither machine until it learns that term, or until a command.
 //!
 //! There is no quorum, so balancers that cannot reach each other can choose differently. `primary/model_check.rs`
 //! explores these rules, and `deploy/docs/guides/database.md` lists the histories that are unsafe.
@@ -116,6 +118,7 @@ impl Election {
     fn advance(&mut self, offers: &[Candidate], peers: &[Self], votes: &Votes, removed: &BTreeSet<NodeName>) {
         self.is_shared |= !peers.is_empty();
         self.is_released |= self.primary.as_ref().is_some_and(|primary| removed.contains(primary));
+        self.notice_missed_move(offers, votes);
         self.observe(offers);
 
         self.vote = self.next_vote(offers, peers);
@@ -129,6 +132,26 @@ impl Election {
         let may_meet_peer = self.is_shared && peers.is_empty() && votes.is_incomplete;
         let has_heard_all = votes.is_upgrade || !(votes.has_unheard_peer || may_meet_peer);
         self.is_confirmed |= has_heard_all && peers.iter().all(|peer| peer.term == self.term);
+    }
+
+    /// Drops the primary if another machine was the primary in a later term.
+    ///
+    /// The balancer does not adopt that term, because terms start again when all balancers lose their state. And it
+    /// keeps a primary that is in use, so that no second machine can stop a running database.
+    fn notice_missed_move(&mut self, offers: &[Candidate], votes: &Votes) {
+        let is_starting = votes.is_incomplete && !votes.is_upgrade;
+        let is_primary_up = self.offers_of_primary(offers).iter().any(|offer| !offer.is_down());
+        let is_in_use = self.is_confirmed && is_primary_up && !is_starting;
+        if self.primary.is_none() || is_in_use {
+            return;
+        }
+
+        let rivals = offers.iter().filter(|offer| !self.is_primary(offer) && !offer.is_down());
+        let terms = rivals.filter_map(|offer| offer.app.settings.primary_term);
+        let Some(later) = terms.filter(|term| *term > self.term && *term <= TERM_MAX_AT_EPOCH).max() else { return };
+
+        // Stay one term behind. A balancer that knows the move then wins, and a command begins a term that is as late.
+        *self = Self { term: later - 1, is_contested: true, is_shared: self.is_shared, ..Self::default() };
     }
 
     /// Whether all running balancers have the term and the vote of this one.
@@ -162,7 +185,9 @@ impl Election {
         if self.is_balanced(offers) {
             self.is_contested = false;
         } else if self.primary.is_none() {
-            let rivals: BTreeSet<_> = offers.iter().filter(|offer| offer.competes()).map(|offer| &offer.name).collect();
+            // A machine that was the primary may have the newest data, even if it is drained.
+            let is_rival = |offer: &&Candidate| offer.competes() || offer.app.settings.primary_term.is_some();
+            let rivals: BTreeSet<_> = offers.iter().filter(is_rival).map(|offer| &offer.name).collect();
             self.is_contested |= rivals.len() > 1;
         }
     }
@@ -279,6 +304,19 @@ pub fn next_standby(standby_term: Option<u64>, choices: &[PrimaryChoice], is_pro
         return None;
     }
     standby_term.filter(|term| *term >= latest.term)
+}
+
+/// Decides on a machine in which term it was last the primary of its database. Returns `None` for a standby.
+///
+/// `primary_term` is the previous result, and `standby_term` the result of [`next_standby`] for the same `choices`.
+#[must_use]
+pub fn next_primary_term(
+    primary_term: Option<u64>,
+    choices: &[PrimaryChoice],
+    standby_term: Option<u64>,
+) -> Option<u64> {
+    let chosen = choices.iter().filter(|choice| choice.is_primary).map(|choice| choice.term);
+    if standby_term.is_some() { None } else { chosen.chain(primary_term).max() }
 }
 
 /// One balancer's election state for all databases. `Display` writes the lines that [`Elections::read`] parses.

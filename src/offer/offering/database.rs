@@ -2,21 +2,22 @@
 //!
 //! While another machine is the primary, this one is a *standby*. It saves that, and says it in its offer. So it gets no
 //! connections even from a balancer that has missed the move or lost its state. [`next_standby`] has the rule.
+//! The primary saves and offers its term too, so that such a balancer can notice the move.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use scrimp_model::app::{App, AppState, Promotion};
 use scrimp_model::name::{AppName, NodeName};
-use scrimp_model::pool::{PrimaryChoice, next_standby};
+use scrimp_model::pool::{PrimaryChoice, next_primary_term, next_standby};
 use scrimp_report::OfferProblem;
 use scrimp_sys::state_file::{StateFile, Stored};
 use scrimp_sys::watch::Watched;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::Offering;
 use super::drain::{CONFIRM_TIMEOUT, POLL_INTERVAL};
+use super::{Apps, Offering};
 
 /// Timeout for the balancers to elect a database's primary. It is long because they may first have to detect that a
 /// balancer is down.
@@ -28,6 +29,31 @@ struct WaitingDatabase {
     name: AppName,
     /// The machine that gets the connections. `None` while the balancers have not elected one.
     primary: Option<NodeName>,
+}
+
+/// This machine's knowledge of the elections of one database. At most one of the terms is set.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Terms {
+    /// If this machine is a standby: the latest term in which another machine was the primary.
+    pub(super) standby: Option<u64>,
+    /// The latest term in which this machine was the primary.
+    pub(super) primary: Option<u64>,
+}
+
+impl Terms {
+    fn of_standby(term: u64) -> Self {
+        Self { standby: Some(term), primary: None }
+    }
+
+    fn of_primary(term: u64) -> Self {
+        Self { standby: None, primary: Some(term) }
+    }
+}
+
+impl Apps {
+    pub(super) fn terms_of(&self, database: &AppName) -> Terms {
+        self.terms.get(database).copied().unwrap_or_default()
+    }
 }
 
 /// Whether `app` is a database that becomes a standby while another machine is the primary. One with a health port does
@@ -63,54 +89,51 @@ impl Offering {
         Some(self.waiting_databases())
     }
 
-    /// Restores the standbys from `file`, and saves later changes there. Call it before the first offer.
+    /// Restores the terms of the databases from `file`, and saves later changes there. Call it before the first offer.
     #[must_use]
-    pub fn with_saved_standbys(mut self, file: StateFile) -> Self {
+    pub fn with_saved_terms(mut self, file: StateFile) -> Self {
         let saved = match file.load(from_text) {
             Stored::Missing => BTreeMap::new(),
             Stored::Read(saved) => saved,
             // Any database may be a standby. The term 0 ends as soon as a balancer says that this is its primary.
             Stored::Unreadable(_) => {
                 let databases = self.apps().into_iter().filter(|config| can_be_standby(&config.app));
-                let assumed = databases.map(|config| (config.app.name, 0)).collect();
+                let assumed = databases.map(|config| (config.app.name, Terms::of_standby(0))).collect();
                 file.write(&to_text(&assumed));
                 assumed
             }
         };
 
-        self.apps.send_modify(|own| own.standbys = saved);
-        self.standby_file = Some(file);
+        self.apps.send_modify(|own| own.terms = saved);
+        self.terms_file = Some(file);
         self
     }
 
-    /// Makes this machine a standby of the database `name` since `term`, or ends that with `None`. Saves the change so
-    /// that it survives a power failure. Returns whether anything has changed.
-    pub(super) fn set_standby(&self, name: &AppName, term: Option<u64>) -> bool {
-        let mut standbys = self.apps.get().standbys;
-        let previous = match term {
-            Some(term) => standbys.insert(name.clone(), term),
-            None => standbys.remove(name),
-        };
-        if previous == term {
+    /// Sets the terms of the database `name`, and saves the change so that it survives a power failure. Returns whether
+    /// anything has changed.
+    pub(super) fn set_terms(&self, name: &AppName, terms: Terms) -> bool {
+        let mut all = self.apps.get().terms;
+        let previous = all.insert(name.clone(), terms).unwrap_or_default();
+        if previous == terms {
             return false;
         }
 
-        if previous.is_none() {
+        if previous.standby.is_none() && terms.standby.is_some() {
             warn!("another machine has the database {name}, so this one is a standby and gets no connections");
-        } else if term.is_none() {
+        } else if previous.standby.is_some() && terms.standby.is_none() {
             info!("this machine is no longer a standby of the database {name}");
         }
 
-        if let Some(file) = &self.standby_file
-            && let Err(error) = file.write_durably(&to_text(&standbys))
+        if let Some(file) = &self.terms_file
+            && let Err(error) = file.write_durably(&to_text(&all))
         {
             warn!("this change of {name} will not survive a restart: cannot write {}: {error}", file.path().display());
         }
-        self.apps.send_modify(|own| own.standbys = standbys);
+        self.apps.send_modify(|own| own.terms = all);
         true
     }
 
-    /// Applies the balancers' latest choices to the standbys, and publishes the offer if that changes it.
+    /// Applies the balancers' latest choices to the terms, and publishes the offer if that changes it.
     async fn apply_choices(&self) {
         let report = self.gossip.join.get();
         let own = self.own_feedback.as_ref().and_then(Watched::get).map(|(_, feedback)| feedback);
@@ -127,8 +150,10 @@ impl Offering {
         let mut has_changed = false;
         for (name, choices) in choices {
             if apps.all().any(|config| config.app.name == *name && can_be_standby(&config.app)) {
-                let term = next_standby(apps.standbys.get(name).copied(), &choices, apps.promotions.contains_key(name));
-                has_changed |= self.set_standby(name, term);
+                let before = apps.terms_of(name);
+                let standby = next_standby(before.standby, &choices, apps.promotions.contains_key(name));
+                let primary = next_primary_term(before.primary, &choices, standby);
+                has_changed |= self.set_terms(name, Terms { standby, primary });
             }
         }
 
@@ -240,22 +265,31 @@ impl Offering {
     }
 }
 
-/// Formats the state file, with lines like `standby db 3`. A later version may append words and add lines.
-fn to_text(standbys: &BTreeMap<AppName, u64>) -> String {
-    let lines = standbys.iter().map(|(name, term)| format!("standby {name} {term}\n"));
+/// Formats the state file, with lines like `standby db 3` and `primary redis 1`. A later version may append words and
+/// add lines.
+fn to_text(databases: &BTreeMap<AppName, Terms>) -> String {
+    let lines = databases.iter().filter_map(|(name, terms)| match terms.standby {
+        Some(term) => Some(format!("standby {name} {term}\n")),
+        None => terms.primary.map(|term| format!("primary {name} {term}\n")),
+    });
     lines.chain(["end\n".to_owned()]).collect()
 }
 
 /// Parses the result of [`to_text`]. Fails if the line `end` is missing, which means that the file is truncated.
-fn from_text(text: &str) -> Result<BTreeMap<AppName, u64>, String> {
+fn from_text(text: &str) -> Result<BTreeMap<AppName, Terms>, String> {
     let is_complete = text.lines().any(|line| line.split(' ').next() == Some("end"));
     if !is_complete {
         return Err(scrimp_model::wire::DAMAGED.into());
     }
 
     let parse_line = |line: &str| {
-        let ["standby", name, term, ..] = Vec::from_iter(line.split(' '))[..] else { return None };
-        Some((name.parse().ok()?, term.parse().ok()?))
+        let [role, name, term, ..] = Vec::from_iter(line.split(' '))[..] else { return None };
+        let terms = match role {
+            "standby" => Terms::of_standby(term.parse().ok()?),
+            "primary" => Terms::of_primary(term.parse().ok()?),
+            _ => return None,
+        };
+        Some((name.parse().ok()?, terms))
     };
     Ok(text.lines().filter_map(parse_line).collect())
 }
@@ -267,9 +301,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn format_of_the_standbys() {
-        let standbys = BTreeMap::from([("db".parse().unwrap(), 3)]);
-        let read = check_text("state-databases", Growth::Lines, &to_text(&standbys), |text| from_text(text).ok());
-        assert_eq!(read, standbys);
+    fn format_of_the_terms() {
+        let terms = BTreeMap::from([
+            ("db".parse().unwrap(), Terms::of_standby(3)),
+            ("redis".parse().unwrap(), Terms::of_primary(1)),
+        ]);
+        let read = check_text("state-databases", Growth::Lines, &to_text(&terms), |text| from_text(text).ok());
+        assert_eq!(read, terms);
     }
 }

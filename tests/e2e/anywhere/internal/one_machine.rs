@@ -154,17 +154,42 @@ fn new_machine_serves_after_a_balancer_missed_the_move() {
     balancers[0].end();
     rivals.delete_stored_routes();
 
-    // The second balancer still believes in the old machine, and the new one stands back.
-    let count_warnings = || two.log().matches("has the database db").count();
-    let warnings_before = count_warnings();
+    // The second balancer still believes in the old machine.
     let second = rivals.balancer(2);
-    eventually("the new machine stands back", || count_warnings() > warnings_before);
+    second.wait_problem(&["have not chosen two"]);
 
     let first = rivals.balancer(1);
     assert_eq!(rivals.answer(), "two");
     for balancer in [first, second] {
         balancer.wait_ready_backends("db", 1);
     }
+}
+
+#[test]
+fn old_machine_gets_nothing_while_only_the_new_one_knows_the_move() {
+    let rivals = Rivals::new();
+    let mut balancers = rivals.balancers(2);
+    let mut one = rivals.database("one");
+    let _web = rivals.client();
+    balancers.iter().for_each(|lb| lb.wait_ready_backends("db", 1));
+
+    balancers[1].end();
+    one.end();
+    let two = rivals.database("two");
+    two.wait_problem(&["the database db"]);
+    two.expect("undrain db --force", 0, &[]);
+    assert_eq!(rivals.answer(), "two");
+    balancers[0].end();
+    rivals.delete_stored_routes();
+
+    let second = rivals.balancer(2);
+    second.wait_problem(&["the database db"]);
+    let _one = rivals.database("one");
+    second.wait_problem(&["several machines offer the database db"]);
+    assert!(greet(rivals.port).is_err());
+
+    two.expect("undrain db", 0, &[]);
+    assert_eq!(rivals.answer(), "two");
 }
 
 #[test]

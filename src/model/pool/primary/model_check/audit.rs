@@ -39,6 +39,8 @@ pub(super) struct Audit {
     pub(super) has_command: [bool; MACHINES],
     /// For each balancer, whether it could not reach the other one, and has not caught up since.
     pub(super) is_apart: [bool; BALANCERS],
+    /// For each balancer, whether the machine with the newest data has shown it that its choice is outdated.
+    pub(super) has_newest_told: [bool; BALANCERS],
 }
 
 impl Audit {
@@ -139,6 +141,7 @@ impl Cluster {
 
                 self.audit_machine(balancer, machine);
                 self.audit.newest = Some(machine);
+                self.audit.has_newest_told = [false; BALANCERS];
 
                 // A command can also make a balancer that is alone use its outdated choice again.
                 if are_apart || !self.balancers[1 - balancer].is_running {
@@ -173,19 +176,36 @@ impl Cluster {
             return;
         }
 
-        // Exemption 2: neither the machine nor a running balancer knows of the move. A balancer does not count
-        // while it is out of reach, or has just returned and is still taken for down.
+        // Exemption 2: the balancer has heard of the move from neither machine, and no running balancer knows it. A
+        // balancer does not count while it is out of reach, or has just returned and is still taken for down.
         let offer = self.balancers[balancer].inputs.offers[machine];
         let has_machine_told = offer.is_some_and(|offer| offer.knows_move && !offer.is_down);
+        let has_newest_told = self.audit.has_newest_told[balancer] || self.sees_later_term(balancer);
         let is_peer_noticed = self.balancers[balancer].inputs.peer != Peer::Down;
         let can_ask_peer =
             self.balancers[1 - balancer].is_running && is_peer_noticed && !self.audit.is_apart.contains(&true);
-        let does_peer_know = can_ask_peer && self.knows_last_choice(1 - balancer);
-        let is_move_unknown = !self.knows_last_choice(balancer) && !does_peer_know && !has_machine_told;
+        let does_balancer_know =
+            self.knows_last_choice(balancer) || (can_ask_peer && self.knows_last_choice(1 - balancer));
+        let is_move_unknown = !does_balancer_know && !has_machine_told && !has_newest_told;
 
         // Exemption 3: a balancer that had missed a move has chosen again.
         let is_overruled = self.audit.fork == Fork::Overruled;
         self.conclude(if is_move_unknown || is_overruled { Outcome::Exempt } else { Outcome::OldData });
+    }
+
+    /// Audits the offers that `balancer` has just got, before it decides.
+    pub(super) fn audit_offers(&mut self, balancer: usize) {
+        let has_choice = self.balancers[balancer].decision.primary.is_some();
+        self.audit.has_newest_told[balancer] |= has_choice && self.sees_later_term(balancer);
+    }
+
+    /// Whether `balancer` uses no machine, and sees a later term in the offer of the machine with the newest data.
+    fn sees_later_term(&self, balancer: usize) -> bool {
+        let Balancer { inputs, decision, .. } = &self.balancers[balancer];
+        let running_offer = |machine: Option<usize>| inputs.offers[machine?].filter(|offer| !offer.is_down);
+
+        let is_later = running_offer(self.audit.newest).is_some_and(|offer| offer.primary_term > Some(decision.term));
+        is_later && running_offer(decision.used).is_none()
     }
 
     /// Ends the history. The first outcome counts, because the later ones follow from it.

@@ -5,6 +5,7 @@ use std::hash::{Hash, Hasher};
 use super::audit::Audit;
 use super::rules::{Decision, Inputs, Peer, Rules, StateId};
 use crate::app::Promotion;
+use crate::pool::next_primary_term;
 
 pub(super) const BALANCERS: usize = 2;
 pub(super) const MACHINES: usize = 3;
@@ -18,6 +19,7 @@ pub(super) struct Offer {
     /// The result of the check at the health port. `None` if there is no such port.
     pub(super) passes_check: Option<bool>,
     pub(super) standby_term: Option<u64>,
+    pub(super) primary_term: Option<u64>,
     pub(super) promotion: Promotion,
     /// For the audit only: whether the machine has heard that another one has replaced it.
     pub(super) knows_move: bool,
@@ -266,6 +268,7 @@ impl Cluster {
 
             Action::BalancerSeesMachine(at, machine) => {
                 self.balancers[at].inputs.offers[machine] = self.offer_seen_by(at, machine);
+                self.audit_offers(at);
                 self.step(at, rules);
             }
             Action::BalancerHearsPeer(at) => self.hear_peer(at, rules),
@@ -291,6 +294,7 @@ impl Cluster {
     fn stop_balancer(&mut self, at: usize, saved: StateId, rules: &Rules) {
         self.balancers[at] = Balancer::default();
         self.balancers[at].inputs.state = saved;
+        self.audit.has_newest_told[at] = false;
         self.step(at, rules);
     }
 
@@ -358,6 +362,7 @@ impl Cluster {
 
         let is_promoting = offer.promotion != Promotion::None;
         offer.standby_term = (rules.next_standby)(offer.standby_term, &choices, is_promoting);
+        offer.primary_term = next_primary_term(offer.primary_term, &choices, offer.standby_term);
         offer.knows_move &= !is_promoting;
         offer
     }

@@ -142,6 +142,7 @@ fn candidate(number: u8, offer: Offer) -> Candidate {
     settings.stays_drained = offer.is_drained;
     settings.has_health_port = offer.passes_check.is_some();
     settings.standby_term = offer.standby_term;
+    settings.primary_term = offer.primary_term;
     settings.promotion = offer.promotion;
     candidate
 }
