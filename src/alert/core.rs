@@ -199,6 +199,8 @@ pub(crate) struct Core {
     /// machine.
     alone_since: Option<Duration>,
     is_cut_off: bool,
+    /// Whether this process has seen problems that did not fit into the ledger. Only then can it tell that they are over.
+    has_seen_overflow: bool,
     is_posting: bool,
     last_news: Option<News>,
     /// Number of posts that have failed in a row.
@@ -226,6 +228,7 @@ impl Core {
             updated_at: Duration::ZERO,
             alone_since: None,
             is_cut_off: false,
+            has_seen_overflow: false,
             is_posting: false,
             last_news: None,
             failures: 0,
@@ -313,6 +316,7 @@ impl Core {
         self.track_isolation(view);
         self.track_problems(view, previous_update);
         let has_overflow = self.raise_alerts(view);
+        self.has_seen_overflow |= has_overflow;
         self.state.present = self.subjects_with_problems(has_overflow);
         self.state.hears = view.peers.iter().map(|peer| peer.id).collect();
         self.end_alerts(view);
@@ -356,6 +360,7 @@ impl Core {
     fn settle(&mut self, uptime: Duration) {
         self.ongoing.clear();
         self.breaks.clear();
+        self.has_seen_overflow = false;
         self.open.clear();
         self.waiting = Waiting::default();
 
@@ -580,6 +585,7 @@ impl Core {
 
         let seen_if = |is_seen| if is_seen { Evidence::Seen } else { Evidence::Missing };
         match alert.awaited() {
+            _ if alert.subject == overflow() => seen_if(self.has_seen_overflow),
             Some(Awaited::Balancer(name)) => seen_if(ready.contains(&&name) || is_replaced),
             Some(Awaited::Observer(name)) => seen_if(last.is_witness || is_running(&name) || is_replaced),
             Some(Awaited::Response(site)) => match view.evidence_of(&Awaited::Site(site)) {
@@ -784,6 +790,6 @@ impl Peer {
 
 /// Returns the subject of the overflow alert: the single alert that stands for all further problems once the list of
 /// alerts is full.
-fn overflow() -> Subject {
+pub(crate) fn overflow() -> Subject {
     Subject::Shared("further problems".to_owned().into())
 }

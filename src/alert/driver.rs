@@ -150,6 +150,7 @@ pub async fn hand_over(balancers: &Balancers) {
 /// Returns the problem that shows an open alert for which no recovery was seen.
 fn unresolved(alert: &Alert) -> Problem {
     let cause = match alert.awaited() {
+        _ if alert.subject == crate::core::overflow() => "this balancer has started since".to_owned(),
         Some(Awaited::Site(site)) => format!("{site} has no backend"),
         Some(Awaited::Response(_)) => "it has responded to no request since".to_owned(),
         Some(Awaited::Page(page)) => format!("{page} has not worked since"),

@@ -541,6 +541,19 @@ fn hundred_problems_share_one_message() {
 }
 
 #[test]
+fn restart_resolves_no_overflow_alert() {
+    let mut world = World::new(0, 1);
+    world.problems = (0..100).map(|number| Subject::Shared(number.to_string().into())).collect();
+    world.run(SECOND * 20);
+
+    world.kill(0);
+    world.problems.clear();
+    world.start(0);
+    world.run(SECOND * 60);
+    assert_eq!(world.told(&overflow()), [News::Problem]);
+}
+
+#[test]
 fn alerts_of_one_key_leave_room_for_another() {
     let mut world = World::new(0, 2);
 
