@@ -156,6 +156,7 @@ fn unresolved(alert: &Alert) -> Problem {
         Some(Awaited::Page(page)) => format!("{page} has not worked since"),
         Some(Awaited::Worker(name, node)) => format!("no machine runs the worker {name}, as {node} did"),
         Some(Awaited::Backend(node)) => format!("{node} is gone"),
+        Some(Awaited::Served(app, node)) => format!("{app} of {node} is gone, or has served no request since"),
         Some(Awaited::Certificate(_)) => "it has not been issued".to_owned(),
         Some(Awaited::Balancer(node) | Awaited::Observer(node)) => format!("balancer {node} is gone or not ready"),
         None => "a newer version has raised it".to_owned(),

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use scrimp_model::alert::{Alert, AlertState, Awaited, PageName, Subject};
 use scrimp_model::backend::{GoodPaths, PathHash};
 use scrimp_model::member::Roster;
-use scrimp_model::pool::{Pools, Route, WorkerFate};
+use scrimp_model::name::{AppName, NodeName};
+use scrimp_model::pool::{Endpoint, Pools, Route, WorkerFate};
 use scrimp_report::{CertificateReport, CertificateState};
 
 /// Maximum age of a response that counts for [`Awaited::Response`]. The problem that such an alert is about needs a minute
@@ -57,6 +58,15 @@ pub(crate) fn collect(
     let running = roster.members.iter().filter(|member| member.is_running() && member.offer.is_some());
     all.extend(running.filter_map(|member| Some((Awaited::Backend(member.name.clone()?), Evidence::Seen))));
 
+    for awaited in alerts.iter().filter_map(Alert::awaited) {
+        if let Awaited::Served(app, node) = &awaited
+            && let Some(&machine) = all.get(&Awaited::Backend(node.clone()))
+            && !is_unproven(app, node, pools)
+        {
+            all.insert(awaited, machine);
+        }
+    }
+
     for (name, node, fate) in pools.workers.fates() {
         let evidence = match fate {
             WorkerFate::Running | WorkerFate::Replaced => Evidence::Seen,
@@ -73,6 +83,17 @@ pub(crate) fn collect(
     }
 
     all
+}
+
+/// Whether `node` offers `app`, but has sent this process no response other than 5xx for it.
+fn is_unproven(app: &AppName, node: &NodeName, pools: &Pools) -> bool {
+    let has_served = |endpoint: &Endpoint| {
+        let [others @ .., _server_errors] = endpoint.load.responses.by_class();
+        others.iter().any(|count| *count > 0)
+    };
+
+    let offered = || pools.endpoints.iter().filter(|((name, _), endpoint)| name == app && endpoint.node_name == *node);
+    offered().next().is_some() && !offered().any(|(_, endpoint)| has_served(endpoint))
 }
 
 /// The pages that alerts wait for.

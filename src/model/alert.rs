@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::document::digest_of;
 use crate::member::NodeId;
-use crate::name::{NodeName, ProgramName};
+use crate::name::{AppName, NodeName, ProgramName};
 use crate::smoke::Page;
 
 /// Maximum number of alerts in a ledger. With the other limits, an [`AlertState`] has about 30 KiB of JSON.
@@ -190,6 +190,8 @@ pub enum Awaited {
     Balancer(NodeName),
     /// A balancer runs that would find the problem: this one, which has found it, or another that has, or a new one.
     Observer(NodeName),
+    /// The application on this machine has sent a response other than 5xx, or the machine no longer offers it.
+    Served(AppName, NodeName),
 }
 
 /// The method, host and path of a page, such as `POST shop.example/cart`.

@@ -281,6 +281,41 @@ fn failing_worker_recovers_when_its_machine_is_replaced() {
 }
 
 #[test]
+#[ignore = "slow: a new process holds old alerts back for 11 s"]
+fn ejected_backend_recovers_only_when_it_has_served() {
+    let site = AlertingCluster::new();
+    let status = Arc::new(AtomicU16::new(500));
+    let shared = Arc::clone(&status);
+    let broken = Origin::http(move |request| {
+        let status = if request.line.starts_with("GET") { shared.load(Ordering::SeqCst) } else { 200 };
+        Some(format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n").into_bytes())
+    });
+    let visit_until = |count: usize| {
+        until_within("the next message", PATIENCE * 2, || {
+            let mut client = TcpStream::connect(site.listen).unwrap();
+            client.write_all(b"GET / HTTP/1.1\r\nhost: shop.test\r\nconnection: close\r\n\r\n").unwrap();
+            read_all(&client).unwrap();
+            site.hook.told("backend web of web2").len() >= count
+        });
+    };
+
+    let mut lb = site.balancer("lb1");
+    let _backends = [site.serve(&[&lb]), site.backend("web2", &broken)];
+    lb.wait_ready_backends("web", 2);
+    visit_until(1);
+    site.wait_noted(&lb);
+
+    lb.kill();
+    let lb = site.balancer("lb1");
+    lb.wait_ready_backends("web", 2);
+    lb.wait_problem(&["is still open: web of web2"]);
+
+    status.store(200, Ordering::SeqCst);
+    visit_until(2);
+    site.hook.expect("backend web of web2", &["lb1 problem", "lb1 resolved"]);
+}
+
+#[test]
 fn worker_that_is_deleted_on_its_last_machine_is_not_missed() {
     let site = AlertingCluster::new();
     let lb = site.balancer("lb1");
