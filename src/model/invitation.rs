@@ -117,14 +117,18 @@ impl Permissions {
             && other.uses.iter().all(|app| self.uses.contains(app))
     }
 
-    /// Whether these permissions and `other` have a domain or an internal application in common.
+    /// Whether these permissions and `other` may be those of one site: they have a domain in common. If one has no
+    /// domains, as for a machine that runs only workers, an internal application in common is enough.
     pub(crate) fn overlaps(&self, other: &Self) -> bool {
         let shares_domain = self.domains.as_ref().zip(other.domains.as_ref()).is_none_or(|(own, theirs)| {
             own.iter().any(|one| theirs.iter().any(|other| one.covers(other) || other.covers(one)))
         });
 
-        shares_domain
-            || self.uses.iter().chain(&self.offers).any(|app| other.uses.contains(app) || other.offers.contains(app))
+        let lacks_domains = [self, other].iter().any(|one| one.domains.as_ref().is_some_and(Vec::is_empty));
+        let shares_app =
+            self.uses.iter().chain(&self.offers).any(|app| other.uses.contains(app) || other.offers.contains(app));
+
+        shares_domain || (lacks_domains && shares_app)
     }
 
     fn within_limit(self) -> Result<Self, String> {
@@ -298,5 +302,18 @@ mod tests {
             let permissions = Permissions { domains: domains.clone(), ..Permissions::default() };
             assert_eq!(postcard::to_allocvec(&permissions), postcard::to_allocvec(&domains));
         }
+    }
+
+    #[test]
+    fn common_database_does_not_make_two_sites_one() {
+        let with_database = |domains: &[&str]| Permissions {
+            domains: Some(domains.iter().map(|domain| domain.parse().unwrap()).collect()),
+            uses: ["db".parse().unwrap()].into(),
+            ..Permissions::default()
+        };
+
+        let shop = with_database(&["shop.example"]);
+        assert!(shop.overlaps(&with_database(&[])));
+        assert!(!shop.overlaps(&with_database(&["blog.example"])));
     }
 }
