@@ -292,9 +292,12 @@ impl<'a> Chain<'a> {
             Fit::OtherCase => rule.respond != Some(Switch::Off),
             Fit::Loose => false,
         };
+        let responds = |rule: &&Rule| rule.respond.is_some() || rule.redirects(request);
 
-        let mut rules = self.0.iter().filter(counts).map(|(rule, _)| *rule);
-        rules.find(|rule| rule.respond.is_some() || rule.redirects(request))
+        // A rule in another letter case may cancel a redirect or a page, but not a refusal.
+        let in_own_case = self.0.iter().filter(counts).map(|(rule, _)| *rule).find(responds);
+        let response = in_own_case.and_then(|rule| rule.respond.as_ref()?.on());
+        if response.is_some_and(FixedResponse::is_refusal) { in_own_case } else { self.rules().find(responds) }
     }
 
     pub(super) fn respond(&self, request: &RuleInput<'_>) -> Option<&'a FixedResponse> {
