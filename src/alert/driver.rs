@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use crate::core::{Core, Now, Peer, View};
-use crate::evidence::{self, AwaitedPages, Evidence};
+use crate::evidence::{self, AwaitedBackends, AwaitedPages, Evidence};
 use crate::message::Message;
 use crate::probe::Probe;
 use crate::settings::{Settings, Webhook};
@@ -175,6 +175,7 @@ struct Driver {
     inputs: Inputs,
     core: Core,
     pages: AwaitedPages,
+    backends: AwaitedBackends,
     started: Instant,
     /// Passes each new version of the known alerts to the task [`keep_saved`], which writes it to the state file.
     saved: watch::Sender<Ledger>,
@@ -198,6 +199,7 @@ impl Driver {
             inputs,
             core,
             pages: AwaitedPages::default(),
+            backends: AwaitedBackends::default(),
             started: Instant::now(),
             saved: watch::Sender::new(saved),
             post: None,
@@ -227,6 +229,7 @@ impl Driver {
         }
 
         self.pages.update(self.core.state(), &self.inputs.pools.get());
+        self.backends.update(self.core.state(), &self.inputs.pools.get());
         let message = self.core.update(&self.view(others, after, webhook.is_some(), probe));
         self.save();
         if self.inputs.balancers.own().get().alerts.as_ref() != Some(self.core.state()) {
@@ -295,7 +298,7 @@ impl Driver {
         let Inputs { roster, pools, certificates, .. } = &self.inputs;
         let certificates = certificates.as_ref().map(|reports| reports.get().to_vec()).unwrap_or_default();
         let alerts = self.core.state().ledger.alerts();
-        evidence::collect(alerts, &roster.get(), &pools.get(), &certificates, Instant::now())
+        evidence::collect(alerts, &self.backends, &roster.get(), &pools.get(), &certificates, Instant::now())
     }
 
     fn start_post(&mut self, message: Message, Webhook { url, format }: Webhook) {

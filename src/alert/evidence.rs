@@ -29,6 +29,7 @@ pub(crate) enum Evidence {
 /// the pages that `alerts` wait for.
 pub(crate) fn collect(
     alerts: &[Alert],
+    backends: &AwaitedBackends,
     roster: &Roster,
     pools: &Pools,
     certificates: &[CertificateReport],
@@ -58,12 +59,11 @@ pub(crate) fn collect(
     let running = roster.members.iter().filter(|member| member.is_running() && member.offer.is_some());
     all.extend(running.filter_map(|member| Some((Awaited::Backend(member.name.clone()?), Evidence::Seen))));
 
-    for awaited in alerts.iter().filter_map(Alert::awaited) {
-        if let Awaited::Served(app, node) = &awaited
-            && let Some(&machine) = all.get(&Awaited::Backend(node.clone()))
-            && !is_unproven(app, node, pools)
-        {
-            all.insert(awaited, machine);
+    for ((app, node), earlier) in &backends.0 {
+        // A lower count means that the backend has restarted, and has served all of those requests since.
+        let has_served = count_served(app, node, pools).is_none_or(|count| count > 0 && count != *earlier);
+        if has_served && let Some(&machine) = all.get(&Awaited::Backend(node.clone())) {
+            all.insert(Awaited::Served(app.clone(), node.clone()), machine);
         }
     }
 
@@ -85,15 +85,35 @@ pub(crate) fn collect(
     all
 }
 
-/// Whether `node` offers `app`, but has sent this process no response other than 5xx for it.
-fn is_unproven(app: &AppName, node: &NodeName, pools: &Pools) -> bool {
-    let has_served = |endpoint: &Endpoint| {
+/// Returns how many responses other than 5xx this process has got from `app` on `node`. `None` if that does not offer it.
+fn count_served(app: &AppName, node: &NodeName, pools: &Pools) -> Option<u64> {
+    let count = |endpoint: &Endpoint| {
         let [others @ .., _server_errors] = endpoint.load.responses.by_class();
-        others.iter().any(|count| *count > 0)
+        others.iter().sum::<u64>()
     };
 
-    let offered = || pools.endpoints.iter().filter(|((name, _), endpoint)| name == app && endpoint.node_name == *node);
-    offered().next().is_some() && !offered().any(|(_, endpoint)| has_served(endpoint))
+    let offered = pools.endpoints.iter().filter(|((name, _), endpoint)| name == app && endpoint.node_name == *node);
+    offered.map(|(_, endpoint)| count(endpoint)).reduce(u64::saturating_add)
+}
+
+/// The backends that alerts wait for, each with its [`count_served`] when this process learned of the alert. Those
+/// earlier responses prove no recovery.
+#[derive(Debug, Default)]
+pub(crate) struct AwaitedBackends(BTreeMap<(AppName, NodeName), u64>);
+
+impl AwaitedBackends {
+    /// Adds the backends of new alerts, and drops those of ended ones. Call it before [`collect`].
+    pub(crate) fn update(&mut self, state: &AlertState, pools: &Pools) {
+        let known = std::mem::take(&mut self.0);
+        for alert in state.ledger.alerts().iter().filter(|alert| !alert.is_over()) {
+            let Some(Awaited::Served(app, node)) = alert.awaited() else { continue };
+
+            let count = count_served(&app, &node, pools).unwrap_or(0);
+            let backend = (app, node);
+            let earlier = known.get(&backend).copied().unwrap_or(count);
+            self.0.insert(backend, earlier);
+        }
+    }
 }
 
 /// The pages that alerts wait for.

@@ -284,28 +284,40 @@ fn failing_worker_recovers_when_its_machine_is_replaced() {
 #[ignore = "slow: a new process holds old alerts back for 11 s"]
 fn ejected_backend_recovers_only_when_it_has_served() {
     let site = AlertingCluster::new();
-    let status = Arc::new(AtomicU16::new(500));
+    let status = Arc::new(AtomicU16::new(200));
     let shared = Arc::clone(&status);
     let broken = Origin::http(move |request| {
         let status = if request.line.starts_with("GET") { shared.load(Ordering::SeqCst) } else { 200 };
         Some(format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n").into_bytes())
     });
+    let visit = |address: SocketAddr| {
+        let mut client = TcpStream::connect(address).unwrap();
+        client.write_all(b"GET / HTTP/1.1\r\nhost: shop.test\r\nconnection: close\r\n\r\n").unwrap();
+        read_all(&client).unwrap();
+    };
     let visit_until = |count: usize| {
         until_within("the next message", PATIENCE * 2, || {
-            let mut client = TcpStream::connect(site.listen).unwrap();
-            client.write_all(b"GET / HTTP/1.1\r\nhost: shop.test\r\nconnection: close\r\n\r\n").unwrap();
-            read_all(&client).unwrap();
+            visit(site.listen);
             site.hook.told("backend web of web2").len() >= count
         });
     };
 
     let mut lb = site.balancer("lb1");
+    let second_ip = Cluster::new().ip;
+    let second = site.cluster.balancer_at(second_ip, "lb2", &site.hook.settings(), &[]);
     let _backends = [site.serve(&[&lb]), site.backend("web2", &broken)];
     lb.wait_ready_backends("web", 2);
+    second.wait_ready_backends("web", 2);
+    (0..50).for_each(|_| visit((second_ip, site.listen.port()).into()));
+
+    status.store(500, Ordering::SeqCst);
     visit_until(1);
     site.wait_noted(&lb);
+    site.wait_noted(&second);
 
+    // The second balancer has seen the backend work, but only before it broke.
     lb.kill();
+    second.wait_problem(&["is still open: web of web2"]);
     let lb = site.balancer("lb1");
     lb.wait_ready_backends("web", 2);
     lb.wait_problem(&["is still open: web of web2"]);
