@@ -296,7 +296,8 @@ Examples:
   scrimp alert --test
   scrimp alert --forget 3fa2b1c9
 
---test reads the configuration file, so the balancer need not run. After a change, run `scrimp reload`.
+--test reads the configuration file, so the balancer need not run.
+After a change, run `scrimp reload`.
 
 Exit status: 0 if the webhook has accepted the message or the alert has ended, 1 if not.")]
     Alert(Alert),
