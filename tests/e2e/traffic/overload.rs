@@ -479,6 +479,8 @@ fn fail2ban_of_the_guide_bans_only_the_loud_address() {
         .unwrap();
     let _site = Site::start(Mode::Proxy, &block("scrimp/"), &app("web", "http", origin.port(), 80, "rate = '5/m'"));
     wait_status(NEIGHBOUR, 80, "/", 200);
+    // fail2ban exits if the log does not exist, and the balancer creates it on a thread of its own.
+    eventually("the log exists", || directory.path("requests.log").exists());
     let _fail2ban =
         Running(require::command("fail2ban-server").arg("-fc").arg(directory.path("fail2ban")).spawn().unwrap());
 
