@@ -442,6 +442,7 @@ pub(super) fn members(attack: &Attack<'_>) -> String {
         is_auto: false,
     };
 
+    let count_joins = || stage.lb.log().matches("backend clone (").count();
     runtime().block_on(async {
         let mut clones = Vec::new();
         for _ in 0..64 {
@@ -453,13 +454,11 @@ pub(super) fn members(attack: &Attack<'_>) -> String {
             tokio::time::sleep(Duration::from_millis(60)).await;
         }
 
-        let has_joined = async || stage.lb.alive().iter().any(|name| name == "clone");
-        support::eventually_async("a clone has joined", has_joined).await;
+        // Read the log instead of the roster. The clones replace each other so fast that none need be listed as alive.
+        support::eventually_async("the balancer has replaced clones", async || count_joins() > 4).await;
     });
 
     let alive = stage.lb.alive();
     assert!(["good", "services"].iter().all(|name| alive.iter().any(|other| other == name)), "{alive:?}");
-    let joins = stage.lb.log().matches("backend clone (").count();
-    assert!(joins > 4, "the balancer has not had to replace a clone");
-    format!("{joins} joins of clones logged")
+    format!("{} joins of clones logged", count_joins())
 }
