@@ -140,8 +140,8 @@ impl Election {
     /// keeps a primary that is in use, so that no second machine can stop a running database.
     fn notice_missed_move(&mut self, offers: &[Candidate], votes: &Votes) {
         let is_starting = votes.is_incomplete && !votes.is_upgrade;
-        let is_primary_up = self.offers_of_primary(offers).iter().any(|offer| !offer.is_down());
-        let is_in_use = self.is_confirmed && is_primary_up && !is_starting;
+        let serves = |offer: &Candidate| !offer.is_down() && !offer.is_standby() && !offer.is_drained();
+        let is_in_use = self.is_confirmed && self.offers_of_primary(offers).into_iter().any(serves) && !is_starting;
         if self.primary.is_none() || is_in_use {
             return;
         }

@@ -155,8 +155,8 @@ fn return_after_a_forced_move_is_safe() {
         .assert_safe();
 }
 
-/// Proves that the exploration can fail. With this rule, a balancer that has missed a move makes the new primary a
-/// standby for good.
+/// Proves that the exploration can fail. With these rules, the primary offers no term, and a balancer that has missed
+/// a move makes it a standby for good.
 #[test]
 fn standby_that_only_a_command_ends_is_found() {
     let until_undrain = |term: Option<u64>, choices: &[PrimaryChoice], is_promoting: bool| {
@@ -167,6 +167,7 @@ fn standby_that_only_a_command_ends_is_found() {
     let mut exploration = Exploration::new(Cluster::with_standby, 5, Messages::Prompt);
     exploration.allows = is_move_or_stop;
     exploration.rules.next_standby = until_undrain;
+    exploration.rules.next_primary_term = |_, _, _| None;
 
     let history = exploration.find_violation(IS_SERVED).expect("a violation");
     println!("{history:?}");

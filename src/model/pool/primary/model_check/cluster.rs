@@ -5,7 +5,6 @@ use std::hash::{Hash, Hasher};
 use super::audit::Audit;
 use super::rules::{Decision, Inputs, Peer, Rules, StateId};
 use crate::app::Promotion;
-use crate::pool::next_primary_term;
 
 pub(super) const BALANCERS: usize = 2;
 pub(super) const MACHINES: usize = 3;
@@ -362,7 +361,7 @@ impl Cluster {
 
         let is_promoting = offer.promotion != Promotion::None;
         offer.standby_term = (rules.next_standby)(offer.standby_term, &choices, is_promoting);
-        offer.primary_term = next_primary_term(offer.primary_term, &choices, offer.standby_term);
+        offer.primary_term = (rules.next_primary_term)(offer.primary_term, &choices, offer.standby_term);
         offer.knows_move &= !is_promoting;
         offer
     }

@@ -13,7 +13,7 @@ use crate::app::AppState;
 use crate::backend::BackendHealth;
 use crate::member::NodeId;
 use crate::name::NodeName;
-use crate::pool::primary::{Candidate, Elections, PrimaryChoice, Votes, tests};
+use crate::pool::primary::{Candidate, Elections, PrimaryChoice, Votes, next_primary_term, tests};
 
 /// The number of an [`Elections`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -55,8 +55,12 @@ pub(super) struct Decision {
     pub(super) choices: [Option<PrimaryChoice>; MACHINES],
 }
 
+/// The signature of [`next_primary_term`].
+type NextPrimaryTerm = fn(Option<u64>, &[PrimaryChoice], Option<u64>) -> Option<u64>;
+
 pub(super) struct Rules {
     pub(super) next_standby: fn(Option<u64>, &[PrimaryChoice], bool) -> Option<u64>,
+    pub(super) next_primary_term: NextPrimaryTerm,
     memo: Mutex<Memo>,
 }
 
@@ -73,7 +77,7 @@ impl Rules {
         let mut memo = Memo::default();
         memo.intern(Elections::default());
 
-        Self { next_standby, memo: Mutex::new(memo) }
+        Self { next_standby, next_primary_term, memo: Mutex::new(memo) }
     }
 
     /// Runs one step of a balancer.
