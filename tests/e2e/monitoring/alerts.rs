@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use support::node::{Cluster, Node, Successor, http_get, run};
@@ -125,6 +126,35 @@ impl AlertingCluster {
         let is_noted = || fs::read_to_string(&file).is_ok_and(|text| text.contains("\"is_announced\":true"));
         eventually("the balancer has noted the message", is_noted);
     }
+
+    /// Keeps sending a request to `lb1`, until the webhook has `count` messages about `subject`.
+    fn send_until_told(&self, method_and_path: &str, subject: &str, count: usize, timeout: Duration) {
+        until_within("the next message", timeout, || {
+            send(self.listen, method_and_path);
+            self.hook.told(subject).len() >= count
+        });
+    }
+}
+
+/// Starts an application, and returns it with the status of its responses to `method`. That status is 200 at first.
+/// Other methods always get 200.
+fn origin_with_status(method: &'static str) -> (Origin, Arc<AtomicU16>) {
+    let status = Arc::new(AtomicU16::new(200));
+    let shared = Arc::clone(&status);
+    let origin = Origin::http(move |request| {
+        let status = if request.line.starts_with(method) { shared.load(Ordering::SeqCst) } else { 200 };
+        Some(format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n").into_bytes())
+    });
+    (origin, status)
+}
+
+/// Sends a request without a body, such as `GET /`, for the host `shop.test`, and waits for the response.
+fn send(address: SocketAddr, method_and_path: &str) {
+    let request =
+        format!("{method_and_path} HTTP/1.1\r\nhost: shop.test\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+    let mut client = TcpStream::connect(address).unwrap();
+    client.write_all(request.as_bytes()).unwrap();
+    read_all(&client).unwrap();
 }
 
 /// Runs `scrimp alert --test` with these settings of `[lb.alerts]`, and returns its exit status and its output.
@@ -284,23 +314,7 @@ fn failing_worker_recovers_when_its_machine_is_replaced() {
 #[ignore = "slow: a new process holds old alerts back for 11 s"]
 fn ejected_backend_recovers_only_when_it_has_served() {
     let site = AlertingCluster::new();
-    let status = Arc::new(AtomicU16::new(200));
-    let shared = Arc::clone(&status);
-    let broken = Origin::http(move |request| {
-        let status = if request.line.starts_with("GET") { shared.load(Ordering::SeqCst) } else { 200 };
-        Some(format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n").into_bytes())
-    });
-    let visit = |address: SocketAddr| {
-        let mut client = TcpStream::connect(address).unwrap();
-        client.write_all(b"GET / HTTP/1.1\r\nhost: shop.test\r\nconnection: close\r\n\r\n").unwrap();
-        read_all(&client).unwrap();
-    };
-    let visit_until = |count: usize| {
-        until_within("the next message", PATIENCE * 2, || {
-            visit(site.listen);
-            site.hook.told("backend web of web2").len() >= count
-        });
-    };
+    let (broken, status) = origin_with_status("GET");
 
     let mut lb = site.balancer("lb1");
     let second_ip = Cluster::new().ip;
@@ -308,10 +322,10 @@ fn ejected_backend_recovers_only_when_it_has_served() {
     let _backends = [site.serve(&[&lb]), site.backend("web2", &broken)];
     lb.wait_ready_backends("web", 2);
     second.wait_ready_backends("web", 2);
-    (0..50).for_each(|_| visit((second_ip, site.listen.port()).into()));
+    (0..50).for_each(|_| send((second_ip, site.listen.port()).into(), "GET /"));
 
     status.store(500, Ordering::SeqCst);
-    visit_until(1);
+    site.send_until_told("GET /", "backend web of web2", 1, PATIENCE * 2);
     site.wait_noted(&lb);
     site.wait_noted(&second);
 
@@ -323,7 +337,7 @@ fn ejected_backend_recovers_only_when_it_has_served() {
     lb.wait_problem(&["is still open: web of web2"]);
 
     status.store(200, Ordering::SeqCst);
-    visit_until(2);
+    site.send_until_told("GET /", "backend web of web2", 2, PATIENCE * 2);
     site.hook.expect("backend web of web2", &["lb1 problem", "lb1 resolved"]);
 }
 
@@ -369,24 +383,7 @@ fn status_shows_an_alert_without_recovery_until_the_user_ends_it() {
 #[ignore = "long: a page must fail for 30 s, and a new process holds old alerts back for 11 s"]
 fn failing_page_recovers_only_when_it_works() {
     let site = AlertingCluster::new();
-    let cart_status = Arc::new(AtomicU16::new(200));
-    let shared = Arc::clone(&cart_status);
-    let origin = Origin::http(move |request| {
-        let status = if request.line.starts_with("POST") { shared.load(Ordering::SeqCst) } else { 200 };
-        Some(format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n").into_bytes())
-    });
-    let post = |address: SocketAddr| {
-        let request = b"POST /cart HTTP/1.1\r\nhost: shop.test\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-        let mut client = TcpStream::connect(address).unwrap();
-        client.write_all(request).unwrap();
-        read_all(&client).unwrap();
-    };
-    let post_until = |count: usize| {
-        until_within("the next message", PATIENCE * 4, || {
-            post(site.listen);
-            site.hook.told(WEB).len() >= count
-        });
-    };
+    let (origin, cart_status) = origin_with_status("POST");
 
     let mut lb = site.balancer("lb1");
     let second_ip = Cluster::new().ip;
@@ -395,9 +392,9 @@ fn failing_page_recovers_only_when_it_works() {
     let _backend = site.backend("web1", &origin);
     lb.wait_ready_backends("web", 1);
     second.wait_ready_backends("web", 1);
-    [site.listen, second_address].repeat(5).into_iter().for_each(post);
+    [site.listen, second_address].repeat(5).into_iter().for_each(|address| send(address, "POST /cart"));
     cart_status.store(500, Ordering::SeqCst);
-    post_until(1);
+    site.send_until_told("POST /cart", WEB, 1, PATIENCE * 4);
     site.wait_noted(&lb);
     site.wait_noted(&second);
 
@@ -410,7 +407,7 @@ fn failing_page_recovers_only_when_it_works() {
     lb.wait_problem(&["is still open: POST shop.test/cart has not worked since"]);
 
     cart_status.store(200, Ordering::SeqCst);
-    post_until(2);
+    site.send_until_told("POST /cart", WEB, 2, PATIENCE * 4);
     site.hook.expect(WEB, &["lb1 problem", "lb1 resolved"]);
 }
 
