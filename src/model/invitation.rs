@@ -117,18 +117,17 @@ impl Permissions {
             && other.uses.iter().all(|app| self.uses.contains(app))
     }
 
-    /// Whether these permissions and `other` may be those of one site: they have a domain in common. If one has no
-    /// domains, as for a machine that runs only workers, an internal application in common is enough.
-    pub(crate) fn overlaps(&self, other: &Self) -> bool {
-        let shares_domain = self.domains.as_ref().zip(other.domains.as_ref()).is_none_or(|(own, theirs)| {
-            own.iter().any(|one| theirs.iter().any(|other| one.covers(other) || other.covers(one)))
-        });
+    /// Whether a machine with these permissions is trusted with the work of a machine with `other`.
+    ///
+    /// A machine that may serve all domains always is. Any other needs each permission of `other`. If `other` has no
+    /// domain, it must also have no further permission, because unrelated sites often use the same database.
+    pub(crate) fn can_replace(&self, other: &Self) -> bool {
+        if self.domains.is_none() {
+            return true;
+        }
 
-        let lacks_domains = [self, other].iter().any(|one| one.domains.as_ref().is_some_and(Vec::is_empty));
-        let shares_app =
-            self.uses.iter().chain(&self.offers).any(|app| other.uses.contains(app) || other.offers.contains(app));
-
-        shares_domain || (lacks_domains && shares_app)
+        let other_has_no_domain = other.domains.as_ref().is_some_and(Vec::is_empty);
+        self.covers(other) && (!other_has_no_domain || other.covers(self))
     }
 
     fn within_limit(self) -> Result<Self, String> {
@@ -305,15 +304,36 @@ mod tests {
     }
 
     #[test]
-    fn common_database_does_not_make_two_sites_one() {
-        let with_database = |domains: &[&str]| Permissions {
-            domains: Some(domains.iter().map(|domain| domain.parse().unwrap()).collect()),
-            uses: ["db".parse().unwrap()].into(),
-            ..Permissions::default()
-        };
+    fn only_a_machine_of_the_same_sites_can_replace_another() {
+        let with = |domains: &[&str], uses: &[&str]| Permissions::parse(domains, &[], uses).unwrap().unwrap();
+        let shop = with(&["shop.example"], &["db"]);
+        let shop_and_blog = with(&["shop.example", "blog.example"], &["db"]);
+        let jobs = with(&[], &["db"]);
+        let jobs_with_queue = with(&[], &["db", "queue"]);
+        let unrestricted = Permissions::default();
 
-        let shop = with_database(&["shop.example"]);
-        assert!(shop.overlaps(&with_database(&[])));
-        assert!(!shop.overlaps(&with_database(&["blog.example"])));
+        for (new, lost) in [
+            (&shop, &shop),
+            (&shop_and_blog, &shop),
+            (&with(&["*.example"], &["db"]), &shop),
+            (&with(&[], &["queue", "db"]), &jobs_with_queue),
+            (&unrestricted, &shop),
+            (&unrestricted, &jobs),
+        ] {
+            assert!(new.can_replace(lost), "{new:?} must replace {lost:?}");
+        }
+
+        for (new, lost) in [
+            (&jobs, &shop),
+            (&shop, &jobs),
+            (&jobs, &jobs_with_queue),
+            (&jobs_with_queue, &jobs),
+            (&with(&["blog.example"], &["db"]), &shop),
+            (&with(&["shop.example"], &[]), &shop),
+            (&shop, &shop_and_blog),
+            (&shop, &unrestricted),
+        ] {
+            assert!(!new.can_replace(lost), "{new:?} must not replace {lost:?}");
+        }
     }
 }

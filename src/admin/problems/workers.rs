@@ -50,7 +50,7 @@ fn missing(lost: &[(&ProgramName, &NodeName)], roster: &Roster, known: &KnownWor
     };
     let causes = list_names(lost.iter().map(|(_, node)| cause(node)));
 
-    let remedy = "start scrimp there, or deploy its site to another machine. `scrimp remove` forgets a machine";
+    let remedy = "start scrimp there, or deploy its site to a machine with the same permissions. `scrimp remove` forgets a machine";
     let problem = Problem::new(name, format!("no machine runs the worker {name}: {causes}")).with_remedy(remedy);
     let owner = known.key(name, first_node).into();
     Some(problem.owned_by(owner).awaits(Awaited::Worker(name.clone(), first_node.clone())))

@@ -75,10 +75,10 @@ impl KnownWorker {
     }
 
     /// Whether this worker can do the work of `other`, which has the same name. The name is not enough, because an
-    /// unrelated worker could hide an outage. Their sites must match too, and their permissions must overlap.
+    /// unrelated worker could hide an outage. The site tells two honest workers apart. A compromised backend can
+    /// claim any site, but cannot choose its permissions.
     fn can_replace(&self, other: &Self) -> bool {
-        let is_same_site = self.site.as_ref().zip(other.site.as_ref()).is_none_or(|(own, theirs)| own == theirs);
-        is_same_site && self.permissions.overlaps(&other.permissions)
+        self.site == other.site && self.permissions.can_replace(&other.permissions)
     }
 }
 

@@ -44,6 +44,31 @@ fn worker_stays_lost_until_a_related_machine_runs_it() {
 }
 
 #[test]
+fn worker_of_another_site_replaces_none() {
+    let now = Instant::now();
+    let in_site = |id, site: Option<&str>| {
+        let site = site.map(|site| site.parse().unwrap());
+        let worker = Worker { name: "mail".parse().unwrap(), site, release: None, is_failing: false };
+        Member { offer: Some(Arc::new(Offer { workers: vec![worker], ..Offer::default() })), ..node(id, &[]).member() }
+    };
+    let running = after(&KnownWorkers::default(), &[], &[in_site(1, Some("shop"))], now);
+
+    for (site, expected) in [(Some("shop"), &[][..]), (Some("blog"), &["n1"]), (None, &["n1"])] {
+        assert_eq!(lost(&after(&running, &[], &[in_site(2, site)], now)), expected, "{site:?}");
+    }
+}
+
+#[test]
+fn unrelated_machine_that_deletes_its_worker_hides_no_lost_one() {
+    let now = Instant::now();
+    let blog = Node { domains: Some(&["blog.example"]), ..node(2, &[]) };
+    let both = after(&KnownWorkers::default(), &[], &[with_mail(&node(1, &[])), with_mail(&blog)], now);
+
+    let died = after(&both, &[], &[with_mail(&blog)], now + MINUTE);
+    assert_eq!(lost(&after(&died, &[], &[blog.member()], now + MINUTE * 2)), ["n1"]);
+}
+
+#[test]
 fn only_the_last_machine_of_a_worker_is_missed() {
     let now = Instant::now();
     let none = KnownWorkers::default();
