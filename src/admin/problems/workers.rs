@@ -1,13 +1,13 @@
 //! Reports the workers that keep exiting, and those that no machine runs. This module does no I/O.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use scrimp_model::alert::Awaited;
-use scrimp_model::member::{MemberState, Roster};
+use scrimp_model::member::{Member, MemberState, Roster};
 use scrimp_model::name::{NodeName, ProgramName};
 use scrimp_model::pool::KnownWorkers;
 use scrimp_model::worker::{WorkerInstance, WorkerState};
-use scrimp_report::list_names;
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 
 const FAILING: Kind = Kind::new("worker", Alerting::Shared("worker"));
@@ -22,13 +22,16 @@ pub(super) fn set<'a>(board: &Board, roster: &'a Roster, known: &KnownWorkers, n
     let workers = roster.workers();
     board.set(FAILING, workers.iter().filter(|instance| instance.state == WorkerState::Failing).map(failing));
 
-    let lost: Vec<_> = known.recently_lost(now).collect();
-    let by_name = || lost.chunk_by(|(one, _), (other, _)| one == other);
-    board.set(MISSING, by_name().filter_map(|same_name| missing(same_name, roster, known)));
+    // Each machine has its own problem, and so its own alert. Unrelated sites can have workers with the same name, and
+    // the recovery of one must not end the alert about the other.
+    let members: BTreeMap<_, _> =
+        roster.last_runs().filter_map(|member| Some((member.name.as_ref()?, member))).collect();
+    let lost = known.recently_lost(now);
+    board.set(MISSING, lost.map(|(name, node)| missing(name, node, members.get(node).copied(), known)));
 
-    let reported: Vec<_> = by_name().flat_map(|same_name| same_name.iter().take(scrimp_report::NAMES_MAX)).collect();
+    let lost_nodes: BTreeSet<&NodeName> = known.recently_lost(now).map(|(_, node)| node).collect();
     let names = roster.members.iter().filter_map(|member| member.name.as_ref());
-    names.filter(|name| reported.iter().any(|(_, node)| node == name)).collect()
+    names.filter(|name| lost_nodes.contains(name)).collect()
 }
 
 fn failing(instance: &WorkerInstance<'_>) -> Problem {
@@ -40,18 +43,19 @@ fn failing(instance: &WorkerInstance<'_>) -> Problem {
         .awaits(Awaited::Worker(name.clone(), (*node).clone()))
 }
 
-/// Returns the problem of a worker that was `lost` on these machines.
-fn missing(lost: &[(&ProgramName, &NodeName)], roster: &Roster, known: &KnownWorkers) -> Option<Problem> {
-    let (name, first_node) = *lost.first()?;
-    let cause = |node: &NodeName| match roster.last_runs().find(|member| member.name.as_ref() == Some(node)) {
-        Some(member) if member.is_running() => format!("{node} has returned without it"),
-        Some(member) if member.state == MemberState::Left => format!("{node} has stopped"),
-        _ => format!("{node} is down"),
+/// Returns the problem of the worker `name`, which was lost with the machine `node`. `member` is that machine, if the
+/// roster still has it.
+fn missing(name: &ProgramName, node: &NodeName, member: Option<&Member>, known: &KnownWorkers) -> Problem {
+    let cause = match member {
+        Some(member) if member.is_running() => "has returned without it",
+        Some(member) if member.state == MemberState::Left => "has stopped",
+        _ => "is down",
     };
-    let causes = list_names(lost.iter().map(|(_, node)| cause(node)));
 
-    let remedy = "start scrimp there, or deploy its site to a machine with the same permissions. `scrimp remove` forgets a machine";
-    let problem = Problem::new(name, format!("no machine runs the worker {name}: {causes}")).with_remedy(remedy);
-    let owner = known.key(name, first_node).into();
-    Some(problem.owned_by(owner).awaits(Awaited::Worker(name.clone(), first_node.clone())))
+    let remedy =
+        "start scrimp there, or deploy to a machine with the same permissions. `scrimp remove` forgets a machine";
+    Problem::new(format_args!("{name} of {node}"), format!("no machine runs the worker {name}: {node} {cause}"))
+        .with_remedy(remedy)
+        .owned_by(known.key(name, node).into())
+        .awaits(Awaited::Worker(name.clone(), node.clone()))
 }

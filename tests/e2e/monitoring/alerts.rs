@@ -342,6 +342,27 @@ fn ejected_backend_recovers_only_when_it_has_served() {
 }
 
 #[test]
+fn worker_of_another_key_hides_no_dead_worker() {
+    let site = AlertingCluster::new();
+    let lb = site.balancer("lb1");
+    let start = |name: &str, key: &str| site.cluster.start("backend", name, WORKER, &["--key", key]);
+    let jobs_key = site.cluster.key_with("jobs", "--use db");
+    let mut jobs = start("jobs", &jobs_key);
+    let mut shop = start("shop", &site.cluster.key_with("shop", "--domain shop.example --use db"));
+    wait_for_worker(&lb, &["running", "running"]);
+
+    jobs.end();
+    site.hook.expect("worker mail", &["lb1 problem"]);
+    shop.end();
+    site.hook.expect("worker mail", &["lb1 problem", "lb1 problem"]);
+
+    let _jobs = start("jobs", &jobs_key);
+    site.hook.expect("worker mail of jobs", &["lb1 problem", "lb1 resolved"]);
+    assert_eq!(site.hook.told("worker mail of shop"), ["lb1 problem"]);
+    lb.wait_problem(&["no machine runs the worker mail: shop has stopped"]);
+}
+
+#[test]
 fn worker_that_is_deleted_on_its_last_machine_is_not_missed() {
     let site = AlertingCluster::new();
     let lb = site.balancer("lb1");
