@@ -13,7 +13,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::known::{KEPT, Start, is_before, read_time, write_time};
 use crate::invitation::Permissions;
@@ -25,6 +25,10 @@ use crate::worker::WorkerInstance;
 
 /// Maximum number of remembered workers: enough for 128 machines that each offer as many as they may.
 const KNOWN_MAX: usize = 4096;
+
+/// How long a deleted or replaced worker is remembered. Its record corrects a balancer that was switched off meanwhile,
+/// and would otherwise miss the worker. A lost worker never expires, and a missing record resolves no alert.
+const ENDED_KEPT: Duration = Duration::from_hours(90 * 24);
 
 /// The last known state of a worker on one machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -152,10 +156,12 @@ impl KnownWorkers {
             }
         }
 
-        // If there are too many, the key with the most loses some. It keeps its lost ones first, then those that have
-        // run for longest, and then the newest.
         let (mut all, mut ended): (Vec<_>, Vec<_>) =
             known.into_iter().partition(|(_, worker)| matches!(worker.fate, WorkerFate::Lost(_)));
+        ended.retain(|(_, worker)| now < worker.changed_at + ENDED_KEPT);
+
+        // If there are too many, the key with the most loses some. It keeps its lost workers first, then its running
+        // workers from the oldest on, and then its ended workers from the newest on.
         let mut running = Vec::from_iter(running);
         all.sort_by_key(|(_, worker)| Reverse(worker.changed_at));
         running.sort_by_key(|(_, worker)| worker.changed_at);

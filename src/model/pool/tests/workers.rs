@@ -97,6 +97,26 @@ fn only_the_last_machine_of_a_worker_is_missed() {
 }
 
 #[test]
+fn ended_workers_expire_but_lost_ones_do_not() {
+    let now = Instant::now();
+    let day = Duration::from_hours(24);
+    let limited = |id, domains| Node { domains: Some(domains), ..node(id, &[]) };
+    let dead = limited(1, &["blog.example"]);
+    let [replaced, deleting] = [2, 3].map(|id| limited(id, &["shop.example"]));
+
+    let all = after(&KnownWorkers::default(), &[], &[&dead, &replaced, &deleting].map(with_mail), now);
+    let one = after(&all, &[], &[with_mail(&deleting)], now + MINUTE);
+    let ended = after(&one, &[], &[deleting.member()], now + MINUTE);
+    assert_eq!(after(&ended, &[], &[], now + day * 89).fates().count(), 3);
+
+    // Another balancer that still has the records does not bring them back.
+    let later = now + day * 91;
+    let expired = after(&ended, &[copied(&ended, now, later)], &[], later);
+    assert_eq!(expired.fates().count(), 1);
+    assert_eq!(lost(&expired), ["n1"]);
+}
+
+#[test]
 fn machines_of_one_reusable_invitation_hide_no_lost_worker_of_another_key() {
     let now = Instant::now();
     let shop = with_mail(&Node { domains: Some(&["shop.example"]), ..node(1, &[]) });
