@@ -18,7 +18,9 @@ mod simulation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use scrimp_model::alert::{ALERTS_MAX, Alert, AlertId, AlertState, Awaited, Ledger, MESSAGES_PER_HOUR, News, Subject};
+use scrimp_model::alert::{
+    ALERTS_MAX, Alert, AlertId, AlertState, Awaited, Ledger, MESSAGES_PER_HOUR, News, Subject, SubjectSet,
+};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::member::NodeId;
 use scrimp_model::name::NodeName;
@@ -72,9 +74,6 @@ const OUTAGES_MAX: usize = ALERTS_MAX - 1;
 /// Maximum number of subjects that are remembered after their problems have gone, in case the problems return. Also
 /// the maximum number of missing sites and workers that wait for an alert.
 const REMEMBERED_MAX: usize = 4096;
-
-/// Separates the problems in the text of an alert from the name of the balancer that has raised it.
-const SEEN_BY: &str = " (seen by ";
 
 /// The current time, by two clocks.
 #[derive(Debug, Clone, Copy)]
@@ -144,6 +143,16 @@ struct Break {
     owner: Owner,
 }
 
+/// An alert that is about to be raised.
+#[derive(Debug)]
+struct NewAlert {
+    subject: Subject,
+    text: String,
+    awaited: Awaited,
+    /// The key whose share of the ledger the alert takes.
+    key: KeyOwner,
+}
+
 /// The uptimes of the latest observations about an open alert. They decide when the alert ends.
 #[derive(Debug, Clone, Copy)]
 struct LastSeen {
@@ -199,8 +208,8 @@ pub(crate) struct Core {
     /// machine.
     alone_since: Option<Duration>,
     is_cut_off: bool,
-    /// Whether this process has seen problems that did not fit into the ledger. Only then can it tell that they are over.
-    has_seen_overflow: bool,
+    /// Whether this balancer currently sees problems that do not fit into the ledger.
+    has_overflow: bool,
     is_posting: bool,
     last_news: Option<News>,
     /// Number of posts that have failed in a row.
@@ -228,7 +237,7 @@ impl Core {
             updated_at: Duration::ZERO,
             alone_since: None,
             is_cut_off: false,
-            has_seen_overflow: false,
+            has_overflow: false,
             is_posting: false,
             last_news: None,
             failures: 0,
@@ -315,9 +324,8 @@ impl Core {
 
         self.track_isolation(view);
         self.track_problems(view, previous_update);
-        let has_overflow = self.raise_alerts(view);
-        self.has_seen_overflow |= has_overflow;
-        self.state.present = self.subjects_with_problems(has_overflow);
+        self.raise_alerts(view);
+        self.state.present = self.subjects_with_problems();
         self.state.hears = view.peers.iter().map(|peer| peer.id).collect();
         self.end_alerts(view);
         if !view.has_sender {
@@ -360,7 +368,6 @@ impl Core {
     fn settle(&mut self, uptime: Duration) {
         self.ongoing.clear();
         self.breaks.clear();
-        self.has_seen_overflow = false;
         self.open.clear();
         self.waiting = Waiting::default();
 
@@ -370,15 +377,17 @@ impl Core {
 
     /// Returns the subjects of the alerts whose problem this balancer currently sees. Includes the alerts that were
     /// just restored after a restart, because their problems may not have been rediscovered yet.
-    fn subjects_with_problems(&self, has_overflow: bool) -> BTreeSet<Subject> {
-        let has_problem = |subject: &&Subject| {
-            self.ongoing.contains_key(*subject)
-                || self.restored.contains(*subject)
-                || (has_overflow && **subject == overflow())
-        };
+    fn subjects_with_problems(&self) -> BTreeSet<Subject> {
+        let has_problem = |alert: &&Alert| self.sees_problem(alert) || self.restored.contains(&alert.subject);
+        self.state.ledger.alerts().iter().filter(has_problem).map(|alert| alert.subject.clone()).collect()
+    }
 
-        let subjects = self.state.ledger.alerts().iter().map(|alert| &alert.subject);
-        subjects.filter(has_problem).cloned().collect()
+    /// Whether this balancer currently sees the problem that `alert` is about.
+    fn sees_problem(&self, alert: &Alert) -> bool {
+        match alert.awaited() {
+            Some(Awaited::Overflow(_)) => self.has_overflow,
+            _ => self.ongoing.contains_key(&alert.subject),
+        }
     }
 
     /// Whether a peer is in contact with a balancer that this balancer cannot reach. If so, this balancer's view is
@@ -426,7 +435,7 @@ impl Core {
             let is_still_missing = matches!(ongoing.awaited, Awaited::Site(_) | Awaited::Worker(..))
                 && view.evidence_of(&ongoing.awaited) == Evidence::Missing
                 && uptime >= ongoing.since + ROUTE_LOST_AFTER
-                && !self.has_open_alert(&subject);
+                && self.open_alert(&subject).is_none();
             if is_still_missing {
                 missing.push((subject, ongoing));
             } else {
@@ -449,8 +458,8 @@ impl Core {
         }
     }
 
-    fn has_open_alert(&self, subject: &Subject) -> bool {
-        self.state.ledger.get(subject).is_some_and(|alert| !alert.is_over())
+    fn open_alert(&self, subject: &Subject) -> Option<&Alert> {
+        self.state.ledger.get(subject).filter(|alert| !alert.is_over())
     }
 
     /// Whether the open alert of `subject` has outlasted its problem, and `ongoing` is about something else, such as
@@ -465,25 +474,30 @@ impl Core {
         }
     }
 
-    /// Raises an alert for each subject whose problems have lasted for the setting `after`. Returns whether some
-    /// subjects did not fit into the ledger, and so share the overflow alert.
-    fn raise_alerts(&mut self, view: &View) -> bool {
-        self.track_keys();
+    /// Returns the alert that `subject` needs now. Returns `None` if its problems have not lasted for the setting
+    /// `after`, or if an open alert already covers them.
+    fn new_alert(&self, subject: &Subject, ongoing: &Ongoing, view: &View) -> Option<NewAlert> {
+        let open = self.open_alert(subject);
+        let is_lasting = ongoing.lasted >= view.after && !ongoing.sentences.is_empty();
+        let is_news = open.is_none() || self.is_another_problem(subject, ongoing);
+        if !is_lasting || !is_news {
+            return None;
+        }
 
-        let needs_alert = |(subject, ongoing): &(&Subject, &Ongoing)| {
-            let is_news = !self.has_open_alert(subject) || self.is_another_problem(subject, ongoing);
-            ongoing.lasted >= view.after && !ongoing.sentences.is_empty() && is_news
-        };
-        let describe = |(subject, ongoing): (&Subject, &Ongoing)| {
-            // An alert that replaces an open one still waits for the recovery that has not been seen.
-            let open = self.state.ledger.get(subject).filter(|alert| !alert.is_over());
-            let awaited = open.and_then(Alert::awaited).unwrap_or_else(|| ongoing.awaited.clone());
-            (subject.clone(), ongoing.sentences.join("; "), awaited, ongoing.owner.key)
-        };
-        let new: Vec<_> = self.ongoing.iter().filter(needs_alert).map(describe).collect();
+        // An alert that replaces an open one still waits for the recovery that has not been seen.
+        let awaited = open.and_then(Alert::awaited).unwrap_or_else(|| ongoing.awaited.clone());
+        Some(NewAlert { subject: subject.clone(), text: ongoing.sentences.join("; "), awaited, key: ongoing.owner.key })
+    }
+
+    /// Raises an alert for each subject that needs one. The subjects that do not fit into the ledger share the overflow
+    /// alert.
+    fn raise_alerts(&mut self, view: &View) {
+        self.track_keys();
+        let new: Vec<_> =
+            self.ongoing.iter().filter_map(|(subject, ongoing)| self.new_alert(subject, ongoing, view)).collect();
 
         let mut left_out = BTreeMap::new();
-        for (subject, text, awaited, key) in new {
+        for NewAlert { subject, text, awaited, key } in new {
             if self.has_room(&subject, key) {
                 self.keys.insert(subject.clone(), key);
                 self.open.remove(&subject);
@@ -493,36 +507,37 @@ impl Core {
             }
         }
 
+        self.has_overflow = !left_out.is_empty();
         self.raise_overflow(&left_out, view);
-        !left_out.is_empty()
     }
 
     /// Raises the overflow alert for the subjects that were `left_out` of the ledger, and again for each later one.
     /// Otherwise a backend that keeps this alert open would hide all problems that follow.
     fn raise_overflow(&mut self, left_out: &BTreeMap<Subject, KeyOwner>, view: &View) {
         self.overflowed.retain(|subject| left_out.contains_key(subject));
-        let open = self.state.ledger.get(&overflow()).filter(|alert| !alert.is_over());
-        let is_new = |subject: &Subject| open.is_none() || !self.overflowed.contains(subject);
+        let open = self.open_alert(&overflow());
+        let is_new = |subject: &&Subject| open.is_none() || !self.overflowed.contains(*subject);
 
         // The text has room for only a few subjects, so it begins with one of each key.
         let mut keys = BTreeSet::new();
-        let new = left_out.iter().filter(|(subject, _)| is_new(subject));
-        let (first, rest): (Vec<_>, Vec<_>) = new.partition(|(_, key)| keys.insert(**key));
+        let new = left_out.keys().filter(is_new);
+        let (first, rest): (Vec<&Subject>, Vec<&Subject>) = new.partition(|subject| keys.insert(left_out[*subject]));
 
         // Do not replace a text that the user has not got yet.
-        let is_unsent = open.is_some() && self.due().any(|(alert, _)| alert.subject == overflow());
+        let is_unsent = open.is_some_and(|alert| alert.due().is_some());
         if first.is_empty() || is_unsent {
             return;
         }
 
         // Another balancer, or the previous process, may have reported the same subjects.
-        let text = open.map(|alert| alert.text.to_string()).unwrap_or_default();
-        let listed: BTreeSet<&str> = text.split(SEEN_BY).take(1).flat_map(|list| list.split(", ")).collect();
-        let names: Vec<String> = first.iter().chain(&rest).map(|(subject, _)| subject.to_string()).collect();
-        let is_reported = names[..first.len()].iter().all(|name| listed.contains(name.as_str()));
-
+        let is_reported = match open.and_then(Alert::awaited) {
+            Some(Awaited::Overflow(reported)) => first.iter().all(|subject| reported.contains(subject)),
+            _ => false,
+        };
         if !is_reported {
-            self.raise(overflow(), &names.join(", "), Awaited::Observer(self.name.clone()), view);
+            let subjects = [first, rest].concat();
+            let names: Vec<String> = subjects.iter().map(ToString::to_string).collect();
+            self.raise(overflow(), &names.join(", "), Awaited::Overflow(SubjectSet::of(&subjects)), view);
         }
         self.overflowed = left_out.keys().cloned().collect();
     }
@@ -556,7 +571,7 @@ impl Core {
 
     fn raise(&mut self, subject: Subject, text: &str, awaited: Awaited, view: &View) {
         let known = self.known_balancers(view);
-        let text = format!("{text}{SEEN_BY}{})", self.name).into();
+        let text = format!("{text} (seen by {})", self.name).into();
         self.state.ledger.raise(subject, text, awaited, &Vec::from_iter(&known), self.random.u32(..));
     }
 
@@ -585,7 +600,7 @@ impl Core {
 
         let seen_if = |is_seen| if is_seen { Evidence::Seen } else { Evidence::Missing };
         match alert.awaited() {
-            _ if alert.subject == overflow() => seen_if(self.has_seen_overflow),
+            Some(Awaited::Overflow(_)) => seen_if(last.is_witness),
             Some(Awaited::Balancer(name)) => seen_if(ready.contains(&&name) || is_replaced),
             Some(Awaited::Observer(name)) => seen_if(last.is_witness || is_running(&name) || is_replaced),
             Some(Awaited::Response(site)) => match view.evidence_of(&Awaited::Site(site)) {
@@ -622,7 +637,7 @@ impl Core {
         let uptime = view.now.uptime;
         let subject = &alert.subject;
 
-        let is_found_here = self.ongoing.contains_key(subject);
+        let is_found_here = self.sees_problem(alert);
         let is_found = is_found_here
             || self.is_hidden_by_outage(alert)
             || view.peer_states().any(|state| state.present.contains(subject));
@@ -661,9 +676,12 @@ impl Core {
             // no peer sees the problem only once all peers know the alert, or after a timeout.
             let is_overdue = uptime >= last.present + view.after + PEER_TIMEOUT;
             let is_gone = is_overdue || view.peers.iter().all(|peer| peer.knows(&alert));
-            if is_gone && uptime >= last.present.max(last.missing) + view.after {
+
+            let has_recovered = is_gone && uptime >= last.present.max(last.missing) + view.after;
+            let is_retired = is_gone && uptime >= last.present.max(last.wanted) + RETIRED_AFTER;
+            if has_recovered {
                 self.state.ledger.end(subject);
-            } else if is_gone && uptime >= last.present.max(last.wanted) + RETIRED_AFTER {
+            } else if is_retired {
                 self.state.ledger.forget(subject);
             } else {
                 self.open.insert(alert.subject, last);
@@ -790,6 +808,6 @@ impl Peer {
 
 /// Returns the subject of the overflow alert: the single alert that stands for all further problems once the list of
 /// alerts is full.
-pub(crate) fn overflow() -> Subject {
+fn overflow() -> Subject {
     Subject::Shared("further problems".to_owned().into())
 }

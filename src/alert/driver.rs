@@ -150,7 +150,6 @@ pub async fn hand_over(balancers: &Balancers) {
 /// Returns the problem that shows an open alert for which no recovery was seen.
 fn unresolved(alert: &Alert) -> Problem {
     let cause = match alert.awaited() {
-        _ if alert.subject == crate::core::overflow() => "this balancer has started since".to_owned(),
         Some(Awaited::Site(site)) => format!("{site} has no backend"),
         Some(Awaited::Response(_)) => "it has responded to no request since".to_owned(),
         Some(Awaited::Page(page)) => format!("{page} has not worked since"),
@@ -159,6 +158,7 @@ fn unresolved(alert: &Alert) -> Problem {
         Some(Awaited::Served(app, node)) => format!("{app} of {node} is gone, or has served no request since"),
         Some(Awaited::Certificate(_)) => "it has not been issued".to_owned(),
         Some(Awaited::Balancer(node) | Awaited::Observer(node)) => format!("balancer {node} is gone or not ready"),
+        Some(Awaited::Overflow(_)) => "this balancer has started since".to_owned(),
         None => "a newer version has raised it".to_owned(),
     };
 

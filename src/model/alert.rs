@@ -35,6 +35,9 @@ const CLOSED_MAX: usize = 256;
 /// recognize a replacement: a balancer that joins later.
 const KNOWN_MAX: usize = 12;
 
+/// Maximum number of subjects in a [`SubjectSet`]. That is about as many short names as fit into a [`Text`].
+const SUBJECTS_MAX: usize = 128;
+
 /// How far in the future the timestamp of a message may be and still count against [`MESSAGES_PER_HOUR`]. Another
 /// balancer's clock may be ahead.
 const CLOCK_SKEW: Duration = Duration::from_mins(1);
@@ -192,6 +195,32 @@ pub enum Awaited {
     Observer(NodeName),
     /// The application on this machine has sent a response other than 5xx, or the machine no longer offers it.
     Served(AppName, NodeName),
+    /// A balancer that has seen problems without room in the ledger sees no more of them. Holds the subjects that the
+    /// alert has reported.
+    Overflow(SubjectSet),
+}
+
+/// A set of at most 128 subjects, each stored as a hash. The hash has 64 bits, because a backend chooses the names of its
+/// subjects, and must not find one that matches the subject of another key.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SubjectSet(BTreeSet<u64>);
+
+impl SubjectSet {
+    /// Returns the set of the first 128 `subjects`.
+    #[must_use]
+    pub fn of(subjects: &[&Subject]) -> Self {
+        Self(subjects.iter().take(SUBJECTS_MAX).map(|subject| Self::hash(subject)).collect())
+    }
+
+    /// Whether the set has `subject`, or another subject with the same name.
+    #[must_use]
+    pub fn contains(&self, subject: &Subject) -> bool {
+        self.0.contains(&Self::hash(subject))
+    }
+
+    fn hash(subject: &Subject) -> u64 {
+        (u128::from_be_bytes(digest_of(subject.to_string().as_bytes())) >> 64) as u64
+    }
 }
 
 /// The method, host and path of a page, such as `POST shop.example/cart`.
