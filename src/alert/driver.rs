@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use crate::core::{Core, Now, Peer, View};
-use crate::evidence::{self, AwaitedBackends, AwaitedPages, Evidence};
+use crate::evidence::{self, Baselines, Evidence};
 use crate::message::Message;
 use crate::probe::Probe;
 use crate::settings::{Settings, Webhook};
@@ -174,8 +174,7 @@ fn state_of(other: &OtherBalancer) -> Option<&AlertState> {
 struct Driver {
     inputs: Inputs,
     core: Core,
-    pages: AwaitedPages,
-    backends: AwaitedBackends,
+    baselines: Baselines,
     started: Instant,
     /// Passes each new version of the known alerts to the task [`keep_saved`], which writes it to the state file.
     saved: watch::Sender<Ledger>,
@@ -198,8 +197,7 @@ impl Driver {
         Self {
             inputs,
             core,
-            pages: AwaitedPages::default(),
-            backends: AwaitedBackends::default(),
+            baselines: Baselines::default(),
             started: Instant::now(),
             saved: watch::Sender::new(saved),
             post: None,
@@ -228,8 +226,7 @@ impl Driver {
             self.core.merge(&last.ledger, clock());
         }
 
-        self.pages.update(self.core.state(), &self.inputs.pools.get());
-        self.backends.update(self.core.state(), &self.inputs.pools.get());
+        self.baselines.update(self.core.state(), &self.inputs.pools.get());
         let message = self.core.update(&self.view(others, after, webhook.is_some(), probe));
         self.save();
         if self.inputs.balancers.own().get().alerts.as_ref() != Some(self.core.state()) {
@@ -298,7 +295,7 @@ impl Driver {
         let Inputs { roster, pools, certificates, .. } = &self.inputs;
         let certificates = certificates.as_ref().map(|reports| reports.get().to_vec()).unwrap_or_default();
         let alerts = self.core.state().ledger.alerts();
-        evidence::collect(alerts, &self.backends, &roster.get(), &pools.get(), &certificates, Instant::now())
+        evidence::collect(alerts, &self.baselines, &roster.get(), &pools.get(), &certificates, Instant::now())
     }
 
     fn start_post(&mut self, message: Message, Webhook { url, format }: Webhook) {

@@ -1,6 +1,6 @@
 //! Finds the things that alerts wait for in a balancer's view of the cluster. This module does no I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use scrimp_model::alert::{Alert, AlertState, Awaited, PageName, Subject};
@@ -29,7 +29,7 @@ pub(crate) enum Evidence {
 /// the pages that `alerts` wait for.
 pub(crate) fn collect(
     alerts: &[Alert],
-    backends: &AwaitedBackends,
+    baselines: &Baselines,
     roster: &Roster,
     pools: &Pools,
     certificates: &[CertificateReport],
@@ -59,11 +59,13 @@ pub(crate) fn collect(
     let running = roster.members.iter().filter(|member| member.is_running() && member.offer.is_some());
     all.extend(running.filter_map(|member| Some((Awaited::Backend(member.name.clone()?), Evidence::Seen))));
 
-    for ((app, node), earlier) in &backends.0 {
+    for (awaited, earlier) in &baselines.0 {
+        let Awaited::Served(app, node) = awaited else { continue };
+
         // A lower count means that the backend has restarted, and has served all of those requests since.
         let has_served = count_served(app, node, pools).is_none_or(|count| count > 0 && count != *earlier);
         if has_served && let Some(&machine) = all.get(&Awaited::Backend(node.clone())) {
-            all.insert(Awaited::Served(app.clone(), node.clone()), machine);
+            all.insert(awaited.clone(), machine);
         }
     }
 
@@ -96,45 +98,36 @@ fn count_served(app: &AppName, node: &NodeName, pools: &Pools) -> Option<u64> {
     offered.map(|(_, endpoint)| count(endpoint)).reduce(u64::saturating_add)
 }
 
-/// The backends that alerts wait for, each with its [`count_served`] when this process learned of the alert. Those
-/// earlier responses prove no recovery.
+/// The things that open alerts wait for, each with its number of successes when this process learned of the alert. Those
+/// successes prove no recovery, because this balancer may have last used the thing before it broke.
 #[derive(Debug, Default)]
-pub(crate) struct AwaitedBackends(BTreeMap<(AppName, NodeName), u64>);
+pub(crate) struct Baselines(BTreeMap<Awaited, u64>);
 
-impl AwaitedBackends {
-    /// Adds the backends of new alerts, and drops those of ended ones. Call it before [`collect`].
+impl Baselines {
+    /// Adds the things of new alerts, and drops those of ended alerts. Call it before [`collect`].
     pub(crate) fn update(&mut self, state: &AlertState, pools: &Pools) {
         let known = std::mem::take(&mut self.0);
         for alert in state.ledger.alerts().iter().filter(|alert| !alert.is_over()) {
-            let Some(Awaited::Served(app, node)) = alert.awaited() else { continue };
+            let Some(awaited) = alert.awaited() else { continue };
 
-            let count = count_served(&app, &node, pools).unwrap_or(0);
-            let backend = (app, node);
-            let earlier = known.get(&backend).copied().unwrap_or(count);
-            self.0.insert(backend, earlier);
+            let baseline = known.get(&awaited).copied().unwrap_or_else(|| take_baseline(alert, state, pools));
+            self.0.insert(awaited, baseline);
         }
     }
 }
 
-/// The pages that alerts wait for.
-#[derive(Debug, Default)]
-pub(crate) struct AwaitedPages(BTreeSet<PageName>);
-
-impl AwaitedPages {
-    /// Forgets the successes of each page that another balancer has newly reported. This balancer may have last served
-    /// the page before it broke, which proves no recovery. Call it before [`collect`].
-    pub(crate) fn update(&mut self, state: &AlertState, pools: &Pools) {
-        let known = std::mem::take(&mut self.0);
-        for alert in state.ledger.alerts().iter().filter(|alert| !alert.is_over()) {
-            let Some(Awaited::Page(page)) = alert.awaited() else { continue };
-
-            if !known.contains(&page) && !state.present.contains(&alert.subject) {
-                for (paths, hash) in entries(&alert.subject, &page, pools) {
-                    paths.forget(hash);
-                }
+/// Returns the number of successes so far that must not count for the new `alert`. The successes of a page have no
+/// counter, so this erases them instead if another balancer has reported the page.
+fn take_baseline(alert: &Alert, state: &AlertState, pools: &Pools) -> u64 {
+    match alert.awaited() {
+        Some(Awaited::Served(app, node)) => count_served(&app, &node, pools).unwrap_or(0),
+        Some(Awaited::Page(page)) if !state.present.contains(&alert.subject) => {
+            for (paths, hash) in entries(&alert.subject, &page, pools) {
+                paths.forget(hash);
             }
-            self.0.insert(page);
+            0
         }
+        _ => 0,
     }
 }
 
