@@ -1,15 +1,12 @@
 //! The handlers of `scrimp remove` and `scrimp admit`, which remove backends from the cluster and admit them.
 
-use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{RawQuery, State};
 use axum::http::StatusCode;
-use axum::response::{IntoResponse as _, Response};
+use axum::response::Response;
 use scrimp_report::requests::{RemovalAction, RemovalRequest};
-use tokio::sync::oneshot;
 
-use super::routes::{Node, Via, failure, parameter, shutting_down};
-use super::view::DoneView;
+use super::routes::{Node, Via, failure, parameter, run_command};
 
 /// Removes the backend or reusable invitation in the query: `name=web-1`, optionally with `force=true`. The request
 /// body is read only to enforce its size limit.
@@ -43,12 +40,5 @@ async fn send_request(State(shared): Node, action: RemovalAction) -> Response {
         return failure(StatusCode::UNPROCESSABLE_ENTITY, "this node is a backend: run this command on a balancer");
     };
 
-    // A failed send drops `reply`, which is handled below as a shutdown.
-    let (reply, replied) = oneshot::channel();
-    let _ = requests.send(RemovalRequest { action, reply }).await;
-    match replied.await {
-        Ok(Ok(message)) => Json(DoneView { message }).into_response(),
-        Ok(Err(error)) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
-        Err(_) => shutting_down(),
-    }
+    run_command(requests, |reply| RemovalRequest { action, reply }).await
 }

@@ -186,6 +186,23 @@ pub(super) fn shutting_down() -> Response {
     failure(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down")
 }
 
+/// Sends a command to the task behind `requests`, and returns its reply as the response: 200 with the message, 422 with
+/// the error, or 503 during a shutdown. `request` builds the command around the channel for the reply.
+pub(super) async fn run_command<R>(
+    requests: &mpsc::Sender<R>,
+    request: impl FnOnce(oneshot::Sender<Result<String, String>>) -> R,
+) -> Response {
+    // A failed send drops `reply`, which is handled below as a shutdown.
+    let (reply, replied) = oneshot::channel();
+    let _ = requests.send(request(reply)).await;
+
+    match replied.await {
+        Ok(Ok(message)) => Json(DoneView { message }).into_response(),
+        Ok(Err(error)) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
+        Err(_) => shutting_down(),
+    }
+}
+
 /// The middleware for all paths. Rejects unauthorized requests and unknown parameters, and adds [`VERSION_HEADER`].
 async fn guard(State(shared): Node, request: Request, next: Next) -> Response {
     tracing::trace!("started: admin request {}", request.uri().path());
@@ -485,15 +502,7 @@ async fn deploy(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Res
         return failure(StatusCode::BAD_REQUEST, "step is not prepare, dry-run, apply, finish or rollback");
     };
 
-    // Ignore a failed send, which means that the node is shutting down. It drops `reply`, so `replied` fails below and
-    // the client gets an error.
-    let (reply, replied) = oneshot::channel();
-    let _ = requests.send(DeployRequest { site, step, limit: deadline, watch, reply }).await;
-    match replied.await {
-        Ok(Ok(message)) => Json(DoneView { message }).into_response(),
-        Ok(Err(error)) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
-        Err(_) => shutting_down(),
-    }
+    run_command(requests, |reply| DeployRequest { site, step, limit: deadline, watch, reply }).await
 }
 
 /// Drains, undrains or restarts this node's applications, and responds when that is done. The query may have:
