@@ -139,7 +139,7 @@ pub(super) fn router(shared: Shared) -> Router {
     // The unused `Bytes` argument makes axum read the request body, and so enforce its size limit.
     let change = |action| post(move |node: Node, query: RawQuery, _: Bytes| change_backend(node, action, query));
 
-    page::router()
+    let reading = page::router()
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))
@@ -152,17 +152,22 @@ pub(super) fn router(shared: Shared) -> Router {
         .route("/v1/explain", get(explain))
         .route("/v1/routing", get(routing))
         .route("/v1/revision", get(revision))
+        .route("/v1/invitations", get(invitations::list));
+
+    let commands = Router::new()
         .route("/v1/reload", post(reload))
         .route("/v1/drain", change(BackendAction::Drain))
         .route("/v1/undrain", change(BackendAction::Undrain))
         .route("/v1/restart", change(BackendAction::Restart))
         .route("/v1/deploy", post(deploy))
         .route("/v1/invite", post(invitations::create))
-        .route("/v1/invitations", get(invitations::list))
         .route("/v1/invitations/revoke", post(invitations::revoke))
         .route("/v1/remove", post(removals::remove))
         .route("/v1/admit", post(removals::admit))
-        .route("/v1/alerts/forget", post(alerts::forget))
+        .route("/v1/alerts/forget", post(alerts::forget));
+
+    reading
+        .merge(commands)
         .fallback(async || failure(StatusCode::NOT_FOUND, format!("this path does not exist; use one of: {PATHS}")))
         .method_not_allowed_fallback(async || {
             failure(

@@ -102,7 +102,7 @@ pub(crate) struct View {
     pub(crate) after: Duration,
     /// Whether this balancer has a webhook and is not stopping.
     pub(crate) can_send: bool,
-    /// Whether this balancer has a webhook, or knows one that has.
+    /// Whether this balancer has a webhook, or knows another balancer with a webhook.
     pub(crate) has_sender: bool,
     /// The uptime at which a probe last reached the webhook.
     pub(crate) webhook_reached: Option<Duration>,

@@ -35,7 +35,7 @@ pub(crate) fn collect(
     certificates: &[CertificateReport],
     now: Instant,
 ) -> BTreeMap<Awaited, Evidence> {
-    // Begin with the retired things, so that one that has returned since overwrites its entry.
+    // Begin with the retired things, so that newer evidence overwrites the entry of a thing that has returned.
     let mut all: BTreeMap<_, _> = pools.retired.keys().map(|thing| (thing.clone(), Evidence::Retired)).collect();
 
     let sites = pools.routes.iter().map(|route| (route.site_name(), &route.pool));

@@ -97,7 +97,7 @@ impl Alarms {
             alarms.retain(|path, alarm| {
                 let is_kept = alarm.update(site.good_paths().take_successes(*path), now);
 
-                // An alarm that times out is no recovery. The path's alert must wait for a request that succeeds.
+                // The timeout of an alarm does not prove a recovery. The path's alert must wait for a request that succeeds.
                 if !is_kept && alarm.is_raised && !alarm.clients.is_empty() {
                     site.good_paths().forget(*path);
                 }

@@ -183,7 +183,7 @@ pub enum Awaited {
     Response(SiteName),
     /// A request for this page of the alert's site has succeeded.
     Page(PageName),
-    /// The worker runs on this machine, or on one that has replaced it.
+    /// The worker runs on this machine, or on its replacement.
     Worker(ProgramName, NodeName),
     /// The machine runs, and its offer has arrived.
     Backend(NodeName),

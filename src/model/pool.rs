@@ -49,7 +49,7 @@
 //!   it needs.
 //! - A backend is busy while its health check times out, or while the application responds to nothing.
 //! - If a route has no healthy backend left, the busy ones serve it as a last resort, or else the suspected ones, or else
-//!   those that are down and use the tunnel. A node that is down is never tried directly, because its address may belong
+//!   the tunnelled backends that are down. A node that is down is never tried directly, because its address may belong
 //!   to someone else by now.
 //!
 //! A backend that begins to drain still serves the routes that have no other working backend, while its open requests

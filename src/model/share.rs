@@ -63,7 +63,7 @@ impl KeyOwner {
 }
 
 /// Hashes a name with a secret key. A machine chooses its own name when it joins, and with a known hash function it could
-/// find one that has the share of another key within seconds.
+/// find a name with the share of another key within seconds.
 fn hash(name: &str) -> u32 {
     static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
     HASHER.hash_one(name) as u32

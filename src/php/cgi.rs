@@ -23,7 +23,8 @@ type Variables = Vec<(String, Vec<u8>)>;
 pub(crate) fn variables(request: &request::Parts, length: u64, root: &Path, script: &Script) -> Variables {
     let header = |name: &str| request.headers.get_all(name).iter().next_back()?.to_str().ok();
     let peer = request.extensions.get::<SocketAddr>().map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), SocketAddr::ip);
-    let of_balancer = |name: &str| header(name).filter(|_| peer == Ipv4Addr::LOCALHOST);
+    let is_from_balancer = peer == Ipv4Addr::LOCALHOST;
+    let of_balancer = |name: &str| if is_from_balancer { header(name) } else { None };
 
     let client = of_balancer("x-real-ip").and_then(|ip| ip.parse().ok()).unwrap_or(peer);
     let is_https = of_balancer("x-forwarded-proto").is_some_and(|scheme| scheme.eq_ignore_ascii_case("https"));

@@ -545,8 +545,8 @@ impl Resolved {
             // Skip the permission check if the administrator has configured this very path, and no untrusted user can
             // have put the file there.
             None if self.base.is_none() && self.last.controller().is_none() => return Ok(()),
-            // Check the directories above published files too. Otherwise a user who can rename them could move a
-            // directory there that only scrimp can enter.
+            // Check the directories above published files too. Otherwise a user with permission to rename them could
+            // move a directory there that only scrimp can enter.
             None if self.purpose == Purpose::Publish => self.base.as_ref().unwrap_or(&self.last).controller(),
             None => return Ok(()),
         };

@@ -413,8 +413,8 @@ impl<'a> RouteBuilder<'a> {
         let history = remembered.filter(|last| last.pool.app == owner);
         claim.drained_since = self.drained_since(&claim, history);
 
-        // Only what this balancer sees happen is news. A conclusion from remembered state is as old as that state, and must
-        // not override a balancer that knows what has happened since.
+        // Only a change that this balancer observes gets the current time. A conclusion from remembered state is as old as
+        // that state, and must not override a balancer with newer knowledge.
         let is_news = match history.filter(|last| last.ends_at.is_none()) {
             Some(last) if last.pool.drained_since.is_some() != claim.drained_since.is_some() => true,
             Some(last) => claim.is_in_service && *last.nodes != claim.names,

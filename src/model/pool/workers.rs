@@ -149,8 +149,8 @@ impl KnownWorkers {
             };
             worker.fate = fate;
 
-            // Not finding a worker that this process has never seen is no news. It must not override a balancer that
-            // knows what has happened.
+            // If this process has never seen the worker run, it does not know when the worker was lost. Keep the old time,
+            // so that the record of a better informed balancer wins.
             if saw_running(key) || !matches!(fate, WorkerFate::Lost(_)) {
                 worker.changed_at = now;
             }

@@ -82,7 +82,7 @@ impl Source {
     }
 
     fn is_revoked(&self, revocations: &Revocations) -> bool {
-        // A cluster key is deleted to lock out a thief, who may have made this response under any name.
+        // A cluster key is deleted to lock out a thief. That thief may have made this response under any name.
         let current = revocations.credentials.get();
         let has_lost_key = self.credentials.cluster_keys.iter().any(|key| !current.cluster_keys.contains(key));
         has_lost_key || revocations.covers(&self.origin.backend)
