@@ -316,6 +316,18 @@ mod tests {
     }
 
     #[test]
+    fn served_entry_keeps_its_turn_when_its_key_is_charged() {
+        let mut queue = FairQueue::new(QUANTUM);
+        let shop = payer("one", "shop", 0);
+        let [_served, other] = [(); 2].map(|()| queue.join(shop, ()));
+        queue.join(payer("two", "blog", 0), ());
+        queue.serve_next().unwrap();
+
+        queue.leave(shop, other, QUANTUM);
+        assert_eq!(queue.serve_next(), None);
+    }
+
+    #[test]
     fn requests_on_a_multiplexed_connection_keep_their_order() {
         let mut queue = FairQueue::new(QUANTUM);
         let of_client = |client| Payer { work: Work::Multiplexed(Owner::default()), client: ClientId::Proxied(client) };

@@ -245,8 +245,11 @@ mod tests {
 
     use scrimp_model::share::KeyOwner;
     use tokio::task::{JoinHandle, LocalSet, spawn_local};
+    use tokio::time::timeout;
 
     use super::*;
+
+    const PATIENCE: Duration = Duration::from_secs(20);
 
     fn payer_of(key: &str) -> Payer {
         Payer { work: Work::Site(KeyOwner::named(key).into()), ..Payer::default() }
@@ -287,6 +290,19 @@ mod tests {
         LocalSet::new().run_until(test).await;
     }
 
+    #[test]
+    fn task_that_used_a_whole_turn_waits_on_an_idle_worker() {
+        let mut cx = Context::from_waker(Waker::noop());
+        let mut turns = Turns::new(payer_of("evil"));
+        let whole_turn = |cx: &mut Context<'_>| {
+            while poll_continue(cx).is_ready() {}
+            Poll::Ready(())
+        };
+
+        assert!(turns.poll(&mut cx, whole_turn).is_ready());
+        assert!(turns.poll(&mut cx, whole_turn).is_pending());
+    }
+
     #[tokio::test]
     async fn aborted_tasks_do_not_block_the_queue() {
         let test = async {
@@ -305,6 +321,8 @@ mod tests {
             in_turns(payer_of("evil"), yield_now()).await;
             assert!(SCHEDULER.with(|scheduler| scheduler.queue.borrow().is_empty()));
         };
-        LocalSet::new().run_until(test).await;
+        timeout(PATIENCE, LocalSet::new().run_until(test))
+            .await
+            .expect("a task never got its turn, or no overload was seen");
     }
 }

@@ -119,11 +119,14 @@ fn ended_workers_expire_but_lost_ones_do_not() {
 #[test]
 fn machines_of_one_reusable_invitation_hide_no_lost_worker_of_another_key() {
     let now = Instant::now();
-    let shop = with_mail(&Node { domains: Some(&["shop.example"]), ..node(1, &[]) });
 
     let worker =
         |number| Worker { name: format!("a{number}").parse().unwrap(), site: None, release: None, is_failing: false };
     let offer = Arc::new(Offer { workers: (0..WORKERS_MAX).map(worker).collect(), ..Offer::default() });
+    let shop = Node { domains: Some(&["shop.example"]), ..node(1, &[]) }.member();
+    let shop = Member { offer: Some(Arc::clone(&offer)), ..shop };
+
+    // If each of these machines had its own share, no machine could keep all of its workers.
     let invitation = crate::pass::Removals::default().issue(crate::key::KeyId::default(), &"fleet".parse().unwrap());
     let stolen = |id| {
         let member = Node { domains: Some(&["other.example"]), ..node(id, &[]) }.member();
@@ -134,6 +137,6 @@ fn machines_of_one_reusable_invitation_hide_no_lost_worker_of_another_key() {
 
     let running = after(&KnownWorkers::default(), &[], &[shop], now);
     let flooded = after(&running, &[], &flood, now);
-    assert_eq!(lost(&flooded), ["n1"]);
-    assert_eq!(lost(&copied(&flooded, now, now)), ["n1"]);
+    assert_eq!(lost(&flooded), ["n1"; WORKERS_MAX]);
+    assert_eq!(lost(&copied(&flooded, now, now)), ["n1"; WORKERS_MAX]);
 }
