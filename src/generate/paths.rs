@@ -40,13 +40,23 @@ const ESCAPED_END: &str = "%(?:25)*(?:2f|3b|5c)";
 /// Matches a letter, a digit or one of `-._~` that was escaped once or several times.
 const ESCAPED_WORD: &str = "%(?:25)*(?:2[de]|3[0-9]|[46][1-9a-f]|5[0-9af]|7[0-9ae])";
 
+/// The paths of the rules that the applications of one host have.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub struct InnerPaths {
+    /// All paths, in lower case.
+    pub folded: BTreeSet<String>,
+    /// The paths whose letter case matters, as their rules spell them.
+    pub spelled: BTreeSet<String>,
+}
+
 /// Returns the lines of a host's [`PathMap`]. `paths` are the paths of its locations, without `/`, and `inner` those of
 /// the applications' own rules. `depth` is the number of leading path segments that can affect the choice of a location
 /// or rule, and is at least 1.
-pub fn rules(mut paths: Vec<String>, inner: &BTreeSet<String>, depth: usize) -> Vec<PathRule> {
+pub fn rules(mut paths: Vec<String>, inner: &InnerPaths, depth: usize) -> Vec<PathRule> {
     let mut refused = vec![unclear(depth)];
-    refused.extend(inner.iter().flat_map(|path| evasions(path)));
-    if !inner.is_empty() {
+    refused.extend(inner.folded.iter().flat_map(|path| evasions(path)));
+    refused.extend(inner.spelled.iter().map(|path| respelled(path)));
+    if !inner.folded.is_empty() {
         // Path parameters (`;x`) and escaped slashes make servers count segments differently, so a rule's path may
         // extend beyond the first `depth` segments. In such a request, reject percent-encoded letters at any depth.
         refused.push(format!(r"(?is)^[^\n]*\n(?=(?:/[^/]*){{1,{depth}}}[;%\x5c]).*{ESCAPED_WORD}"));
@@ -132,6 +142,12 @@ fn evasions(path: &str) -> [String; 4] {
         format!(r"(?is)^[^\n]*\n(?!{resolved}){gap}{loosest}{end}"),
         format!(r"(?is)^{hides_slash}[^\n]*+\n(?!{resolved}).*?(?:{slash}){last}{end}"),
     ]
+}
+
+/// Returns a pattern for the requests that have the letter case of `path` only after they are resolved, as
+/// `/Public/../public` does for `/public`. It mirrors `RuleTable::is_unclear`.
+fn respelled(path: &str) -> String {
+    format!(r"^(?!/*{0}[/?\n])[^\n]*\n{0}(?:/|\z)", literal(path))
 }
 
 /// Like [`literal`], but also matches the [`FOLDED_LETTERS`]. The pattern needs the [`letter_groups`] of `path`.

@@ -38,6 +38,9 @@ pub struct RuleModel {
     /// The path of the rule in lower case, or empty if the rule applies to the whole route.
     #[serde(skip)]
     pub path: String,
+    /// The prefix that a request must have in this very letter case. `None` means any case.
+    #[serde(skip)]
+    pub spelling: Option<String>,
     /// The regular expression for the decoded request paths that the rule covers. It matches no path outside of the
     /// route.
     pub pattern: String,
@@ -244,6 +247,7 @@ impl Shared {
             let response = values.of_backend(None);
             let rule = RuleModel {
                 path: if values.path != table.base.path { path.to_owned() } else { String::new() },
+                spelling: values.case.spelling.as_ref().map(ToString::to_string),
                 pattern: paths::rule(prefix, path, &values.case),
                 canonical: table.canonical.as_ref().map(ToString::to_string).unwrap_or_default(),
                 clients: values.clients.as_ref().map(|clients| self.client_list(clients, members)),

@@ -22,7 +22,7 @@ use secure::Secure;
 use serde::Serialize;
 
 use super::certificate::CertificateNames;
-use super::paths::{self, PathMap};
+use super::paths::{self, InnerPaths, PathMap};
 use super::pools::{PoolModel, PoolTable, SettingsModel, Target, route_key};
 use super::ready_path::{Address, ReadyModel};
 use super::rules::Shared;
@@ -402,7 +402,7 @@ struct PathMaps {
     maps: Vec<PathMap>,
     /// The number of each path map, keyed by the arguments of [`paths::rules`], which builds the map. This is a cache,
     /// because that function is too slow to call for each host.
-    numbers: HashMap<(Vec<String>, BTreeSet<String>, usize), usize>,
+    numbers: HashMap<(Vec<String>, InnerPaths, usize), usize>,
 }
 
 impl PathMaps {
@@ -415,8 +415,11 @@ impl PathMaps {
         }
 
         let outer = locations.iter().map(|location| location.path.clone()).filter(|path| path != "/").collect();
-        let inner = locations.iter().flat_map(|location| location.settings.rules.iter());
-        let inner = inner.map(|rule| rule.path.clone()).filter(|path| !path.is_empty()).collect();
+        let rules = || locations.iter().flat_map(|location| location.settings.rules.iter());
+        let inner = InnerPaths {
+            folded: rules().map(|rule| rule.path.clone()).filter(|path| !path.is_empty()).collect(),
+            spelled: rules().filter_map(|rule| rule.spelling.clone()).collect(),
+        };
 
         *self.numbers.entry((outer, inner, depth)).or_insert_with_key(|(outer, inner, _)| {
             let number = self.maps.len() + 1;

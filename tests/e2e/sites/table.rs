@@ -25,7 +25,9 @@ rule = [
     { path = "/admin", clients = ["198.51.100.0/24"], users = "USERS", headers = { X-Frame-Options = "SAMEORIGIN" } },
     { path = "/admin/open", clients = "any", users = "off" },
     { path = "/admin/old", redirect = "/admin/new" },
+    { path = "/admin/guests", clients = ["203.0.113.0/24"], users = "off" },
     { path = "/team", users = "USERS" },
+    { path = "/team/guests", users = "GUESTS" },
     { path = "/.git", clients = "none" },
     { path = "/api/v1/keys", clients = "none" },
     { path = "/blog", redirect = "https://blog.example/a%20b/*" },
@@ -83,7 +85,13 @@ const CASES: &[Case] = &[
     (OUTSIDER, &["GET /admin/Open/x"], 403, &[]),
     (OFFICE, &["GET /ADMIN/open"], 401, &[]),
     (OUTSIDER, &["GET /admin/open/X"], 200, &[]),
+    (OUTSIDER, &["GET /admin/guests/X"], 200, &[]),
+    (OUTSIDER, &["GET /admin/Guests/x", LOGIN], 403, &[]),
+    (OUTSIDER, &["GET /team/guests/X", NEWER_LOGIN], 200, &[]),
+    (OUTSIDER, &["GET /team/Guests/x", NEWER_LOGIN], 403, &[]),
     (OUTSIDER, &["GET /admin.json"], 200, &[]),
+    (OUTSIDER, &["GET /admin/open/a/../b"], 200, &[]),
+    (OUTSIDER, &["GET /TEAM/../team", LOGIN], 200, &[]),
     (OUTSIDER, &["GET /administrator"], 200, &[]),
     (OUTSIDER, &["GET /xgit"], 200, &[]),
     (OUTSIDER, &["GET /admin", "Host: down.example"], 403, &[]),
@@ -154,7 +162,9 @@ const EVASIONS: [(u16, &str); 2] = [
          /ADMIN%3bx /admin\\x /admin%5cx /admin%252fx /;x/admin /;/;/;/%2561dmin /%5cadmin /%252fadmin /.;/admin /%2fadmin \
          /admin/open/../x /admin/%6fpen /%2egit /api;x/v1/keys /api%2fv1/keys /api/./v1/keys /api/;/v1/keys /api/v1%5ckeys \
          /admin%00 /static/x/../private /static/%70rivate /static/;/private /;%2fx/admin /%3b%252fx/%61dmin \
-         /;x%252fy%5c%61dmin;y /api/;%5cx/v1/keys /admin%2fx /api//V1///keys /admin//open /admin/open%2fx",
+         /;x%252fy%5c%61dmin;y /api/;%5cx/v1/keys /admin%2fx /api//V1///keys /admin//open /admin/open%2fx \
+         /admin/Open/../open/x /admin/Open/%2e%2e/open /admin/Open/..;/open /ADMIN/open/../../admin/open \
+         /admin/x/../open /team/Guests/../guests",
     ),
 ];
 
@@ -217,7 +227,9 @@ fn mistake(client: &str, request: &[&str], status: u16, expected: &[&str]) -> Op
 }
 
 fn shop(port: u16, users: &Path) -> String {
-    app("shop", "http", port, 8000, &SHOP.replace("USERS", users.to_str().unwrap()))
+    let guests = users.with_file_name("newer");
+    let settings = SHOP.replace("USERS", users.to_str().unwrap()).replace("GUESTS", guests.to_str().unwrap());
+    app("shop", "http", port, 8000, &settings)
 }
 
 fn answers_follow_the_table(mode: Mode) {

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
 
@@ -171,16 +172,14 @@ impl Rule {
         })
     }
 
-    /// Returns the rule's path if the letter case of a request matters, because the rule lifts a protection or a
+    /// Returns the rule's path if the letter case of a request matters, because the rule sets a protection or lifts a
     /// refusal. An exact rule has no such path: it compares the spelling anyway.
     pub(super) fn required_spelling(&self) -> Option<&PathPrefix> {
-        let lifts = self.clients.as_ref().is_some_and(Clients::is_any)
-            || self.users == Some(Switch::Off)
-            || self.auth == Some(Switch::Off)
-            || self.respond == Some(Switch::Off);
+        let sets_protection = self.clients.is_some() || self.users.is_some() || self.auth.is_some();
+        let can_weaken = sets_protection || self.respond == Some(Switch::Off);
         let has_letters = || self.path.as_str().contains(|c: char| c.is_ascii_alphabetic());
 
-        (lifts && !self.exact && has_letters()).then_some(&self.path)
+        (can_weaken && !self.exact && has_letters()).then_some(&self.path)
     }
 
     /// Whether the rule redirects a request that it matches. A redirect from `/a` to `/a/` does not apply to `/a/`,
@@ -232,6 +231,14 @@ struct Login<'a> {
 }
 
 impl<'a> Login<'a> {
+    /// Whether this login has a way in that `other` lacks. That is false if `other` requires no login.
+    fn bypasses(&self, other: &Self) -> bool {
+        let is_required = other.users.is_some() || other.auth.is_some();
+        let has_other_users = self.users.is_some() && self.users != other.users;
+        let has_other_server = self.auth.is_some() && self.auth != other.auth;
+        is_required && (has_other_users || has_other_server)
+    }
+
     /// Takes each setting from the first of the `rules` that has it.
     fn of<I: Iterator<Item = &'a Rule>>(rules: impl Fn() -> I) -> Self {
         Self {
@@ -258,8 +265,37 @@ impl<'a> Chain<'a> {
         self.0.iter().filter(move |(rule, fit)| *fit == Fit::Full || protects(rule)).map(|(rule, _)| *rule)
     }
 
+    /// Returns the clients that are admitted. That is none if [the spelling decides](Self::has_rival_protections).
     pub(super) fn clients(&self) -> Option<&'a Clients> {
+        static NO_CLIENTS: LazyLock<Clients> = LazyLock::new(Clients::none);
+
+        if self.has_rival_protections() { Some(&NO_CLIENTS) } else { self.listed_clients() }
+    }
+
+    fn listed_clients(&self) -> Option<&'a Clients> {
         self.guards(Rule::limits_clients).find_map(|rule| rule.clients.as_ref()).filter(|list| !list.is_any())
+    }
+
+    /// Whether a rule replaces a protection, although only some applications read the request's path as the rule's.
+    ///
+    /// For example, `/Public` is the path of a rule for `/public` only if the application ignores case. Otherwise it
+    /// needs the protection that the rule replaces. Neither of the two is safe for all applications.
+    fn has_rival_protections(&self) -> bool {
+        let is_uncertain =
+            |(rule, fit): &(&Rule, Fit)| *fit != Fit::Full && (rule.limits_clients() || rule.needs_login());
+
+        // Leave out the rules that match only in another spelling, one after the other, from the most specific one.
+        let mut other_reading = Chain(self.0.clone());
+        while let Some(at) = other_reading.0.iter().position(is_uncertain) {
+            other_reading.0.remove(at);
+
+            let other_clients = other_reading.listed_clients();
+            let replaces_clients = other_clients.is_some() && other_clients != self.listed_clients();
+            if replaces_clients || self.login().bypasses(&other_reading.login()) {
+                return true;
+            }
+        }
+        false
     }
 
     pub(super) fn users(&self) -> Option<&'a Users> {

@@ -341,6 +341,12 @@ impl RuleTable {
             || rule_path != self.first_rule_path(|rule| rule.covers_any_case(loose))
             || rule_path != self.first_rule_path(|rule| rule.covers_any_case(line));
 
+        // Some rules apply only in their own letter case. `/Public/../public` has that case only if `..` is resolved.
+        let mut spellings = self.below.iter().filter_map(|values| values.case.spelling.as_ref());
+        if spellings.any(|spelling| spelling.covers(path.resolved()) && !spelling.covers(path.written())) {
+            return true;
+        }
+
         let ends_with_dots = matches!(path.fully_decoded().rsplit('/').next(), Some("." | ".."));
         readings_disagree
             || (path.has_slash_in_parameter() && self.may_reach_other_rule(path, &folded))

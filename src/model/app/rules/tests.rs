@@ -120,6 +120,26 @@ fn longest_rule_decides_each_key() {
 }
 
 #[test]
+fn other_spelling_of_a_replaced_protection_admits_no_client() {
+    for (words, targets, expected) in [
+        ("users=ann rule=/public users=bob", "/public /public/X", "bob"),
+        ("users=ann rule=/public users=bob", "/Public /PUBLIC/x", "none bob"),
+        ("client=10.0.0.1 rule=/public client=private", "/Public", "none"),
+        ("auth=a.test rule=/public auth=b.test", "/Public", "none b.test"),
+        ("users=ann rule=/public users=off auth=b.test", "/Public", "none b.test"),
+        ("rule=/a users=ann rule=/a/b users=bob", "/a/B /A/B", "none bob"),
+        ("users=ann rule=/a/ users=bob", "/a", "none bob"),
+        ("users=ann rule=/a exact=1 users=bob", "/a/ /A", "none bob"),
+        // These rules add or repeat a protection, which is safe in each spelling.
+        ("users=ann rule=/a users=ann client=private", "/A", "private ann"),
+        ("client=private rule=/a/ users=bob", "/a /A/x", "private bob"),
+    ] {
+        let table = merge(&[words], 1);
+        targets.split(' ').for_each(|target| assert_eq!(values(&table, target), expected, "{words}: {target}"));
+    }
+}
+
+#[test]
 fn path_then_exact_then_extension_then_method_decides() {
     let words = "rule=/a max-body=1 rule=/a method=GET max-body=2 rule=/a extension=css max-body=3 \
                  rule=/a/b.css max-body=4 rule=/a/b.css exact=1 max-body=5 rule=/c/ max-body=6 users=ann";
