@@ -35,7 +35,6 @@ pub(super) async fn run(args: &args::Check) -> Result<(), ExitReason> {
     }
 
     check_invitation(&config)?;
-    scrimp_offer::files::check_php(&config.apps).map_err(ExitReason::Invalid)?;
     check_sockets(&config)?;
 
     let is_for_this_machine = args.role.is_none();
@@ -57,7 +56,9 @@ pub(super) async fn run(args: &args::Check) -> Result<(), ExitReason> {
         }
     }
 
-    print(&(summary(&config, &roles, generator.as_ref()) + &programs + &readable_key_notes(&config)))
+    let php_note = scrimp_offer::files::check_php(&config.apps).err().map(|warning| format!("note: {warning}\n"));
+    let notes = readable_key_notes(&config) + &php_note.unwrap_or_default();
+    print(&(summary(&config, &roles, generator.as_ref()) + &programs + &notes))
 }
 
 /// Fails if a backend's invitation does not allow its internal applications or a `[[use]]`. A missing domain alone is

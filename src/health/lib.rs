@@ -497,7 +497,7 @@ async fn find_and_check(
     let work = async {
         let location = found.insert(location::find(target, advertised, &mut listener, limit / 4).await?);
         if let Some(directory) = &target.directory {
-            check_directory(directory, &target.app, is_up).await?;
+            check_directory(directory).await?;
         }
 
         // Before an application at a Unix socket comes up, make sure that it speaks HTTP and not, say, FastCGI.
@@ -568,24 +568,19 @@ pub fn check_php(directory: &Path, app: &App) -> Result<(), Failure> {
     }
 }
 
-/// Checks that this process can list a directory and open its files. Before the application comes up, the directory
-/// must have no PHP scripts either. Later ones are no failure, or a visitor's upload could stop the site.
-async fn check_directory(directory: &Path, app: &App, is_up: bool) -> Result<(), ProbeError> {
+/// Checks that this process can list a directory and open its files.
+async fn check_directory(directory: &Path) -> Result<(), ProbeError> {
     let path = directory.to_owned();
-    let app = app.clone();
     let list = move || {
         // Append a dot, so that listing also requires the permission to enter the directory.
-        std::fs::read_dir(Resolved::new(&path, Purpose::Publish)?.stable_path().join("."))
-            .map(|_| if is_up { Ok(()) } else { check_php(&path, &app) })
+        std::fs::read_dir(Resolved::new(&path, Purpose::Publish)?.stable_path().join(".")).map(drop)
     };
 
-    match tokio::task::spawn_blocking(list).await.unwrap_or_else(|panic| Err(panic.into())) {
-        Ok(php_check) => php_check.map_err(ProbeError::Failed),
-        Err(error) => {
-            let failure = Failure::of(&error).or_remedy("let scrimp's user read it");
-            Err(ProbeError::failed(failure.context(format!("cannot read the directory {}", directory.display()))))
-        }
-    }
+    let listed = tokio::task::spawn_blocking(list).await.unwrap_or_else(|panic| Err(panic.into()));
+    listed.map_err(|error| {
+        let failure = Failure::of(&error).or_remedy("let scrimp's user read it");
+        ProbeError::failed(failure.context(format!("cannot read the directory {}", directory.display())))
+    })
 }
 
 /// Fails if the program at `location` accepts connections, but sends no HTTP response. Tries `OPTIONS *` first, and

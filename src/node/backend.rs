@@ -32,7 +32,7 @@ use scrimp_tunnel::{InternalClient, UseListeners, has_tunnel};
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 use super::reload::{Refusal, comparable_texts, read_again};
 use super::upgrade::check::{CHECK_TIMEOUT, Offered};
@@ -210,6 +210,9 @@ impl Backend {
         // 2. Choose the ports of the applications, and start their file servers and health checks.
         let apps = handover.continue_in(&mut node.config).map_err(anyhow::Error::msg)?;
         let file_servers = FileServers::default().next(&apps).map_err(anyhow::Error::msg)?;
+        if let Err(warning) = scrimp_offer::files::check_php(&apps) {
+            warn!("{warning}");
+        }
         let offering = node.start_offering(apps, None);
         offering.note_users(&node.config.programs);
         offering.continue_runs(handover.runs.clone());
@@ -408,7 +411,7 @@ impl Backend {
     /// Checks that `new` can be applied, and opens its new ports. Nothing else changes.
     fn check_change(&mut self, mut new: Config) -> Result<Change, Refusal> {
         self.check_releases(&new).map_err(Refusal::only_of_reload)?;
-        let Self { offering, programs, file_servers, uses, .. } = self;
+        let Self { node, offering, programs, file_servers, uses, .. } = self;
 
         let used = uses.get().uses();
         check_permissions(&offering.apps(), &used, &new).map_err(Refusal::only_of_reload)?;
@@ -421,10 +424,13 @@ impl Backend {
         let retired = programs.check(&new, &apps).map_err(Refusal::only_of_reload)?;
         offering.check_apps(&[&apps[..], &retired[..]].concat())?;
 
-        // Check only the changed applications, so that a PHP script in one site blocks no reload or deploy of
-        // another.
-        let running = offering.apps();
-        scrimp_offer::files::check_php(apps.iter().filter(|app| !running.contains(app)))?;
+        // Check only new directories, so that an uploaded PHP script blocks no reload and no rollback.
+        let directory = |app: &AppConfig| app.files.as_ref().map(|files| files.directory.clone());
+        let is_new = |app: &&AppConfig| {
+            let was_skipped = node.config.skipped.apps.iter().any(|saved| saved.app.name == app.app.name);
+            !was_skipped && node.config.apps.iter().all(|old| directory(old) != directory(app))
+        };
+        scrimp_offer::files::check_php(apps.iter().filter(is_new)).map_err(Refusal::only_of_reload)?;
 
         let servers = file_servers.next(&apps)?;
         Ok(Change { new, listeners, apps, retired, servers })

@@ -100,8 +100,8 @@ impl FileServers {
     }
 }
 
-/// Fails if an application would serve PHP scripts as static files. `scrimp check` and reloads call this. A starting
-/// node does not, so that it still serves its other applications.
+/// Fails if an application would serve PHP scripts as static files. Refuse only a new directory for that, and
+/// otherwise warn: a script in a directory that is already served may be a visitor's upload.
 ///
 /// # Errors
 /// The message reports the application and the script, and suggests a fix.

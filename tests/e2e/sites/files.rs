@@ -299,17 +299,28 @@ fn rules_see_the_extension_of_the_file_and_no_php_is_served() {
     assert!(command(&web, "reload").0);
     assert_eq!(["/a.css", "/doku.php"].map(|path| get(at, "site", path)), ["a.css", "404"]);
 
+    // A start, a check and an upgrade only warn, and the rules of the site can still change.
     drop(web);
-    let web = cluster.start("backend", "web", &config(""), &[]);
-    web.wait_problem(&["doku.php", "`files` runs no PHP"]);
+    let mut web = cluster.start("backend", "web", &config(""), &[]);
+    web.wait_ready();
+    eventually("the site is served", || get(at, "site", "/a.css") == "a.css");
+    assert_eq!(get(at, "site", "/doku.php"), "404");
+    assert!(web.log().contains("`files` runs no PHP"), "{}", web.log());
+    let (status, text) = node::run(&["check", "--bind", "127.0.0.1:0", "--config", web.config.to_str().unwrap()]);
+    assert!(status.success() && text.contains("doku.php"), "{text}");
     fs::write(&web.config, config(", { path = '/old', respond = 410 }")).unwrap();
+    assert!(command(&web, "reload").0);
+    let _upgraded = node::Successor::of(&mut web);
+
+    // A new directory with a script is refused, unless a rule responds for it.
+    write(&cluster.path("wiki"), &["doku.php", "b.css"]);
+    let wiki = |more: &str| app(&cluster, at, "site", "wiki", &format!("{rules}{more}]"));
+    fs::write(&web.config, wiki("")).unwrap();
     let (is_done, text) = command(&web, "reload");
     assert!(!is_done && text.contains("respond = 404"), "{text}");
-    let (status, text) = node::run(&["check", "--bind", "127.0.0.1:0", "--config", web.config.to_str().unwrap()]);
-    assert!(status.code() == Some(78) && text.contains("doku.php"), "{text}");
-    fs::write(&web.config, config(", { path = '/', extensions = ['php'], respond = 404 }")).unwrap();
+    fs::write(&web.config, wiki(", { path = '/', extensions = ['php'], respond = 404 }")).unwrap();
     assert!(command(&web, "reload").0);
-    eventually("the site is served", || get(at, "site", "/a.css") == "a.css");
+    eventually("the new directory is served", || get(at, "site", "/b.css") == "b.css");
 }
 
 #[test]
