@@ -28,6 +28,13 @@ fn version() -> String {
     option_env!("SCRIMP_COMMIT").map_or_else(|| version.to_owned(), |commit| format!("{version} ({commit})"))
 }
 
+/// Parses `--watch`. A node would refuse other durations in each step of a deploy, even in its rollback.
+fn watch_duration(text: &str) -> Result<Duration, String> {
+    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let is_valid = (Duration::from_millis(1)..=Duration::from_hours(24)).contains(&duration);
+    if is_valid { Ok(duration) } else { Err("write a duration from 1ms to 24h, or leave out --watch".to_owned()) }
+}
+
 /// A load balancer that finds its backends by itself.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "scrimp", version = version(), arg_required_else_help = true, after_help = EXAMPLES)]
@@ -639,7 +646,7 @@ pub struct Deploy {
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub variables: Option<PathBuf>,
     /// Watch the responses of each new program with port auto for this long, and roll back if a page is broken
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = watch_duration)]
     pub watch: Option<Duration>,
     /// How long to wait for a new program to respond, and then for open requests to finish
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
@@ -784,7 +791,7 @@ pub struct Restart {
     #[arg(value_name = "NAME")]
     pub programs: Vec<ProgramName>,
     /// Watch the new program's responses for this long, and roll back if a page is broken. Needs port auto
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = watch_duration)]
     pub watch: Option<Duration>,
     /// How long to wait for the new program to respond, and then for open requests to finish
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]

@@ -259,7 +259,9 @@ fn fixed_port_refuses_a_watch_but_has_output_and_events() {
     let site = ProgramSite::start(Cluster::new(), &[""], "", "", &[]);
     let old = site.pid();
     site.restart(LONG, 1, &["nothing has changed: --watch needs port auto"]);
-    site.restart(&["--watch", "0s"], 1, &["watch is not a duration above 0"]);
+    site.restart(&["--watch", "0s"], 2, &["from 1ms to 24h"]);
+    let (status, text) = node::run(&["deploy", "shop", "/srv/shop", "--watch", "0s"]);
+    assert!(status.code() == Some(2) && text.contains("from 1ms to 24h"), "{text}");
     assert_eq!(site.pid(), old);
     site.restart(&[], 0, &[]);
     site.wait_deploys(&["succeeded"]);
