@@ -44,7 +44,8 @@ pub(super) fn file_problem(report: &ConfigReport) -> Option<Problem> {
         if !report.blocks_start {
             return Some(problem);
         }
-        return Some(problem.with_remedy("correct this, then run `scrimp reload`, because a restart would fail"));
+        let remedy = "correct this, then run `scrimp reload`, because a restart would fail, or skip a site";
+        return Some(problem.with_remedy(remedy));
     }
 
     let is_same = |old: &[u8], new: &[u8]| old == new || (report.ignores_program && same_except_programs(old, new));

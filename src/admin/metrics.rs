@@ -667,7 +667,11 @@ fn problems(sources: &Sources) -> Family {
 
 fn config(sources: &Sources) -> Family {
     let is_refused = sources.files.get().refused_at.is_some();
-    gauge("scrimp_config_refused", "1 if the last reload was refused: a restart would fail", flag(is_refused))
+    gauge(
+        "scrimp_config_refused",
+        "1 if the last reload was refused: a restart would fail, or skip a site",
+        flag(is_refused),
+    )
 }
 
 fn certificates(sources: &Sources) -> Option<Family> {

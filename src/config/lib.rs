@@ -11,6 +11,7 @@
 //! read tables and values from that tree, and `error` collects the errors. `admin`, `app`, `cluster`, `https`, `lb`,
 //! `log` and `node` read one section each. `key` reads key files, and `compose` writes the file for `scrimp init` and
 //! `scrimp join`. `texts` keeps what was read, so that a node can read one file again without the others.
+//! `skipped` lets a node start without the sites that have errors.
 
 mod admin;
 mod alerts;
@@ -32,6 +33,7 @@ mod reload;
 mod section;
 mod shared;
 mod site;
+mod skipped;
 mod source;
 mod state;
 mod texts;
@@ -64,6 +66,7 @@ use section::Section;
 pub use shared::not_copied;
 use site::Site;
 pub use site::{CANDIDATES, SITES_D, SiteFile, VariableFiles};
+pub use skipped::{SavedApp, Skipped, load_for_start};
 use source::specs_from_flag_or_env;
 use texts::TextReader;
 pub use texts::{Reread, Texts};
@@ -103,6 +106,8 @@ pub struct Config {
     pub files: Vec<PathBuf>,
     /// The contents of these files when they were read.
     pub texts: Texts,
+    /// The sites that [`load_for_start`] has left out, and that the node has not read since.
+    pub skipped: Skipped,
 }
 
 /// The purpose for which a configuration is read. Some checks depend on it.
@@ -211,6 +216,8 @@ pub fn reread(sources: &Sources<'_>, role: Role, scope: Reread<'_>) -> Result<Co
             program.clone_from(kept);
         }
     }
+
+    config.skipped = skipped::remaining(&running.skipped, site, &config, &config_errors);
     config_errors.into_result(config)
 }
 
@@ -397,6 +404,7 @@ fn read_settings(
         uses: Vec::new(),
         engine: None,
         files: Vec::new(),
+        skipped: Skipped::default(),
     }
 }
 

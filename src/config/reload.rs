@@ -184,6 +184,7 @@ impl Config {
         self.engine.clone_from(&new.engine);
         self.files.clone_from(&new.files);
         self.texts.clone_from(&new.texts);
+        self.skipped.clone_from(&new.skipped);
     }
 
     /// Lets a `[program]` without `name` keep the name under which it is `running`. Such a program is named after its

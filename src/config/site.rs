@@ -171,7 +171,7 @@ pub(super) fn read_all<'n>(
 }
 
 /// Lists the files of the sites. `etc` is the directory of the main file.
-fn list_files(etc: &Path, config_errors: &ErrorCollector) -> Vec<PathBuf> {
+pub(super) fn list_files(etc: &Path, config_errors: &ErrorCollector) -> Vec<PathBuf> {
     // Report files in the directories that earlier versions used. Ignoring them would silently drop sites, or the
     // settings that protect them.
     for (old, table) in [("apps.d", "[[app]]"), ("programs.d", "[[program]]")] {
@@ -185,7 +185,7 @@ fn list_files(etc: &Path, config_errors: &ErrorCollector) -> Vec<PathBuf> {
     source::list_directory(&etc.join(SITES_D), config_errors)
 }
 
-fn name_of(path: &Path) -> io::Result<SiteName> {
+pub(super) fn name_of(path: &Path) -> io::Result<SiteName> {
     path.file_stem().unwrap_or_default().to_string_lossy().parse().map_err(io::Error::other)
 }
 

@@ -17,7 +17,7 @@ use super::{Config, SiteFile};
 /// Selects the files that a running node reads from disk. It takes all others from the texts that it runs.
 #[derive(Debug, Clone, Copy)]
 pub enum Reread<'a> {
-    /// All files, for a start or a reload.
+    /// All files, for a reload.
     All,
     /// One file, and the files that it refers to. A site without a file is deleted.
     File {
@@ -74,6 +74,16 @@ impl Texts {
     pub fn of(&self, site: Option<&SiteName>) -> Option<&str> {
         let key = Key::of_configuration_file(&self.files.path_of(site)?);
         self.contents.get(&key).map(|text| &**text)
+    }
+
+    /// Returns the path of a site's file, or of the main file for `None`.
+    pub(super) fn path_of(&self, site: Option<&SiteName>) -> Option<PathBuf> {
+        self.files.path_of(site)
+    }
+
+    /// Returns the directory of the main file.
+    pub(super) fn directory(&self) -> &Path {
+        &self.files.directory
     }
 
     /// Replaces the text of a site, or of the main file for `None`. The files that it refers to keep their texts.

@@ -98,14 +98,13 @@ async fn run(command: Command) -> ExitCode {
 }
 
 async fn balancer(args: args::Balancer) -> ExitCode {
-    let load: ReadConfig = Arc::new(move |scope| {
-        scrimp_config::reread(&Sources { apps: &args.apps, ..sources(&args.common) }, Role::Balancer, scope)
-    });
-    let config = match load(Reread::All).map_err(wrong_config).and_then(start_log) {
+    let config = match first_config(&balancer_sources(&args), Role::Balancer).and_then(start_log) {
         Ok(config) => config,
         Err(status) => return status,
     };
 
+    let load: ReadConfig =
+        Arc::new(move |scope| scrimp_config::reread(&balancer_sources(&args), Role::Balancer, scope));
     match scrimp_node::run_balancer(config, load).await {
         // An invalid template or certificate is a configuration error, so exit with the status for an invalid
         // configuration.
@@ -117,9 +116,8 @@ async fn balancer(args: args::Balancer) -> ExitCode {
 }
 
 async fn backend(args: args::Backend) -> ExitCode {
-    let load: ReadConfig = Arc::new(move |scope| scrimp_config::reread(&backend_sources(&args), Role::Backend, scope));
     let start = || {
-        let config = load(Reread::All).map_err(wrong_config)?;
+        let config = first_config(&backend_sources(&args), Role::Backend)?;
         if scrimp_node::is_successor() {
             check_downgrade(&config)?;
         }
@@ -133,10 +131,21 @@ async fn backend(args: args::Backend) -> ExitCode {
         Err(status) => return status,
     };
 
+    let load: ReadConfig = Arc::new(move |scope| scrimp_config::reread(&backend_sources(&args), Role::Backend, scope));
     match scrimp_node::run_backend(config, launcher, load).await {
         Ok(status) => ExitCode::from(status),
         Err(error) => error.downcast_ref().map_or_else(|| failed(format!("{error:#}")), cannot_start),
     }
+}
+
+/// Reads the configuration with which a node begins. An upgrade skips no site, because the old process still serves it.
+fn first_config(sources: &Sources<'_>, role: Role) -> Result<Config, ExitCode> {
+    let config = if scrimp_node::is_successor() {
+        scrimp_config::reread(sources, role, Reread::All)
+    } else {
+        scrimp_config::load_for_start(sources, role)
+    };
+    config.map_err(wrong_config)
 }
 
 /// Refuses to replace the old process if this version could not start one of its programs again.
@@ -165,6 +174,10 @@ async fn php(args: &args::Php) -> ExitCode {
         Err(scrimp_php::Error::Invalid(text)) => invalid(&text),
         outcome => done(outcome.map_err(Into::into)),
     }
+}
+
+fn balancer_sources(args: &args::Balancer) -> Sources<'_> {
+    Sources { apps: &args.apps, ..sources(&args.common) }
 }
 
 fn backend_sources(args: &args::Backend) -> Sources<'_> {

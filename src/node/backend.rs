@@ -37,7 +37,7 @@ use tracing::{error, info, warn};
 use super::reload::{Refusal, comparable_texts, read_again};
 use super::upgrade::check::{CHECK_TIMEOUT, Offered};
 use super::upgrade::{self, Executable, FINISH_TIMEOUT, OldNode, Successor, has_service_manager, sockets};
-use super::{Node, NodeEvent, ReadConfig, notify_systemd};
+use super::{Node, NodeEvent, ReadConfig, notify_systemd, skipped};
 
 /// How long a backend that shuts down because its only program has exited waits for the other members to learn that its
 /// applications are unavailable.
@@ -357,6 +357,7 @@ impl Backend {
     /// another site keeps them.
     fn adopt_sites(&mut self, new: &Config) {
         self.node.config.adopt_sites(new);
+        skipped::update(&self.node.config, &self.offering);
         self.config_in_use.send_replace(Arc::new(self.node.config.clone()));
     }
 
@@ -382,6 +383,7 @@ impl Backend {
 
         let done = self.apply(new.clone()).await?;
         self.adopt_sites(&new);
+        self.offering.publish().await;
 
         // An application that a reload removes is not announced as deleted, because its file may be lost by accident.
         self.offering.announce_deletions(&[], &new.apps).await;

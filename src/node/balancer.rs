@@ -40,7 +40,7 @@ use tracing::{info, warn};
 
 use super::reload::{Refusal, read_again};
 use super::upgrade::{self, Executable, FINISH_TIMEOUT, OldNode, Successor, has_service_manager};
-use super::{Node, NodeEvent, ReadConfig};
+use super::{Node, NodeEvent, ReadConfig, skipped};
 use crate::upgrade::check::Reached;
 
 /// Minimum time that other balancers get at a shutdown to finish their requests to the applications of this machine.
@@ -154,6 +154,7 @@ impl Balancer {
         // An application that a reload removes is not announced as deleted, because its file may be lost by accident.
         self.routing.offering.announce_deletions(&[], &new.apps).await;
         self.node.config.adopt_sites(&new);
+        skipped::update(&self.node.config, &self.routing.offering);
         self.routing.reload(&self.node.config, new.lb.pools.clone()).await;
 
         self.node.config.lb.reload(new.lb);
@@ -182,8 +183,10 @@ impl Balancer {
         let mut old_apps = self.node.config.apps.clone();
         old_apps.retain(|app| !app.needs_backend());
         self.routing.offering.announce_deletions(&old_apps, &new.apps).await;
+        skipped::announce_deletions(&self.node.config, site, &new, &self.routing.offering).await;
 
         self.node.config.adopt_sites(&new);
+        skipped::update(&self.node.config, &self.routing.offering);
         self.routing.reload(&self.node.config, new.lb.pools).await;
         self.routing.offering.wait_until_in_roster().await;
         self.routing.wait_for_pools().await;

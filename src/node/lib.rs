@@ -20,6 +20,7 @@ mod rejoin;
 mod reload;
 mod seeds;
 mod signals;
+mod skipped;
 mod tasks;
 mod tunnel;
 mod unreadable;
@@ -301,6 +302,7 @@ impl Node {
     fn start_offering(&mut self, apps: Vec<AppConfig>, own_feedback: Option<watch::Receiver<OwnFeedback>>) -> Offering {
         let (offering, checks) =
             Offering::new(&self.gossip, self.notices.subscribe(), apps, own_feedback, self.closed.clone());
+        skipped::update(&self.config, &offering);
         let offering = offering.with_saved_drains(self.config.state.file("drained"));
         let offering = offering.with_saved_terms(self.config.state.file("databases"));
         let offering = offering.with_saved_deletions(self.config.state.file("deleted"), &self.config.apps);

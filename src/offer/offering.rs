@@ -153,6 +153,8 @@ struct Apps {
     workers: BTreeMap<ProgramName, Worker>,
     /// The applications that commands have deleted: see [`Offer::deleted`].
     deleted: Vec<AppName>,
+    /// The applications of the sites that were skipped at the start: see [`Offering::set_skipped`].
+    skipped: Vec<App>,
     /// The databases for which a `scrimp undrain` in progress asks that this node becomes the primary.
     promotions: BTreeMap<AppName, Promotion>,
     /// For each database, whether this machine is its primary or a standby.
@@ -181,6 +183,12 @@ impl Apps {
 
     fn all(&self) -> impl Iterator<Item = &AppConfig> {
         self.running.iter().chain(&self.next).chain(&self.old).chain(&self.containers)
+    }
+
+    /// Returns the skipped applications that are offered to hold their routes. A deploy may already offer one again.
+    fn held(&self) -> impl Iterator<Item = &App> {
+        let is_replaced = |app: &App| self.running.iter().chain(&self.containers).any(|new| new.app.name == app.name);
+        self.skipped.iter().filter(move |app| !app.is_internal() && !is_replaced(app))
     }
 
     /// Whether this node offers `app`. The health checks may still report applications that are gone.
@@ -287,6 +295,18 @@ impl Offering {
     /// Replaces the applications. They are offered once their first health check has finished.
     pub fn set_apps(&self, apps: Vec<AppConfig>) {
         self.change_apps(|own| own.running = apps);
+    }
+
+    /// Sets the applications of the sites that were skipped at the start. The next offer has them as starting, so
+    /// balancers report an outage, and send their requests to no other site.
+    pub fn set_skipped(&self, apps: Vec<App>) {
+        self.apps.send_modify(|own| own.skipped = apps);
+    }
+
+    /// Returns the running and the skipped applications.
+    fn known_apps(&self) -> Vec<App> {
+        let Apps { running, skipped, .. } = self.apps.get();
+        running.into_iter().map(|config| config.app).chain(skipped).collect()
     }
 
     /// Applies `change` to the applications, and updates the targets of the health checks.
@@ -515,8 +535,12 @@ impl Offering {
         self.published.local_apps.send_replace(Arc::new(local_apps(&reports)));
 
         set_state_times(&mut reports, &self.published.reports.get(), SystemTime::now());
+        let mut offer = offer_of(&reports);
+        offer.apps.extend(apps.held().map(|app| (app.clone(), AppState::Starting)));
+        offer.apps.sort_by(|(one, _), (other, _)| one.cmp(other));
+
         let workers = apps.workers.into_values().take(WORKERS_MAX).collect();
-        let offer = Offer { workers, query: apps.query, deleted: apps.deleted, ..offer_of(&reports) };
+        let offer = Offer { workers, query: apps.query, deleted: apps.deleted, ..offer };
         self.published.reports.send_replace(Arc::new(reports));
         self.gossip.set_offer(offer).await;
     }

@@ -37,8 +37,8 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::{Backend, Event};
-use crate::NodeEvent;
 use crate::reload::Refusal;
+use crate::{NodeEvent, skipped};
 
 /// Interval for polling whether `scrimp deploy` still holds its lock on the new site file, and whether programs have
 /// finished restarting or stopping.
@@ -299,6 +299,7 @@ impl Backend {
         if step == DeployStep::Finish {
             let saved = self.read(Reread::File { running: &self.node.config, site: Some(site) });
             let saved = saved.inspect_err(|errors| self.node.finish_reload(None, Err(errors.clone().into())))?;
+            skipped::announce_deletions(&self.node.config, site, &saved, &self.offering).await;
             self.adopt_sites(&saved);
         }
         let config = self.node.config.clone();

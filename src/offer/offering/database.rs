@@ -97,8 +97,8 @@ impl Offering {
             Stored::Read(saved) => saved,
             // Any database may be a standby. The term 0 ends as soon as a balancer says that this is its primary.
             Stored::Unreadable(_) => {
-                let databases = self.apps().into_iter().filter(|config| can_be_standby(&config.app));
-                let assumed = databases.map(|config| (config.app.name, Terms::of_standby(0))).collect();
+                let databases = self.known_apps().into_iter().filter(can_be_standby);
+                let assumed = databases.map(|app| (app.name, Terms::of_standby(0))).collect();
                 file.write(&to_text(&assumed));
                 assumed
             }

@@ -45,7 +45,7 @@ impl Offering {
         self.apps.get().deleted
     }
 
-    /// Replaces the list of deleted applications, when a deploy is rolled back.
+    /// Replaces the list of deleted applications, for example when a deploy is rolled back.
     pub async fn restore_deletions(&self, deleted: Vec<AppName>) {
         if self.set_deleted(deleted) {
             self.publish().await;
@@ -57,10 +57,11 @@ impl Offering {
     pub async fn wait_until_in_roster(&self) {
         let is_current = |offer: &Offer| {
             let reports = self.published.reports.get();
-            let is_published = |app: &App| reports.iter().any(|report| report.app == *app);
-            offer.deleted == self.apps.get().deleted
-                && offer.apps.len() == reports.len()
-                && offer.apps.iter().all(|(app, _)| is_published(app))
+            let apps = self.apps.get();
+            let published: Vec<&App> = reports.iter().map(|report| &report.app).chain(apps.held()).collect();
+            offer.deleted == apps.deleted
+                && offer.apps.len() == published.len()
+                && offer.apps.iter().all(|(app, _)| published.contains(&app))
         };
 
         let has_offer =

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use scrimp_config::AppConfig;
 use scrimp_health::Check;
-use scrimp_model::app::{AppState, Offer, Promotion};
+use scrimp_model::app::{App, AppState, Offer, Promotion};
 use scrimp_model::member::Role;
 use scrimp_model::name::AppName;
 use scrimp_report::requests::{BackendAction, BackendError, BackendRequest};
@@ -121,8 +121,8 @@ impl Offering {
         let keeps_only_databases = is_balancer || matches!(stored, Stored::Unreadable(_));
         if keeps_only_databases {
             let unfiltered = std::mem::take(&mut saved);
-            for database in self.apps().into_iter().filter(|app| app.app.is_database()) {
-                saved.reset(&[database.app.name], &unfiltered);
+            for database in self.known_apps().into_iter().filter(App::is_database) {
+                saved.reset(&[database.name], &unfiltered);
             }
             if saved != unfiltered {
                 file.write(&saved.to_text());

@@ -266,6 +266,79 @@ fn deleted_site_is_no_outage_on_any_balancer() {
 
 #[test]
 #[ignore = "needs namespaces"]
+fn broken_site_stops_no_other_and_opens_nothing() {
+    let origin = Origin::named("shop");
+    let mut machine = Machine::new("");
+    let at = machine.cluster.listen();
+    let site = |name: &str, more: &str| {
+        let (port, listen) = (origin.port(), at.port());
+        format!("[[app]]\nname = '{name}'\nport = {port}\nlisten = {listen}\ndomains = ['shop.test']\n{more}")
+    };
+    let admin = site("admin", &format!("path = '/admin'\n{CLOSED}"));
+    machine.write("sites.d/shop.toml", &site("shop", ""));
+    machine.write("sites.d/admin.toml", &admin);
+    machine.write("sites.d/old.toml", &site("old", "path = '/old'\n"));
+    let statuses = || ["/", "/admin"].map(|path| http_get(at, "shop.test", path).map_or(0, |(status, _)| status));
+
+    // A running node refuses the broken files.
+    let mut web = machine.start("backend", "web");
+    machine.write("sites.d/admin.toml", &admin.replace("path", "pth"));
+    machine.write("sites.d/old.toml", "[broken");
+    machine.expect("reload", 1);
+    machine.expect("check", 78);
+
+    // The second start must know the routes too. The balancer is new, so it remembers none.
+    web.end();
+    machine.start("backend", "web").end();
+    let mut web = machine.start("backend", "web");
+    let lb = machine.cluster.balancer("lb", "");
+    web.wait_problem(&["sites.d/admin.toml:6:1", "pth", "scrimp reload"]);
+    lb.wait_problem(&["/admin does not respond"]);
+    lb.wait_ready_backends("shop", 1);
+    assert_eq!(statuses(), [200, 503]);
+
+    // A command for another site neither releases the route, nor may it take it.
+    machine.expect("delete old", 0);
+    assert!(!web.problems().contains("old.toml"), "{}", web.problems());
+    let output = machine.expect(&format!("add rival --app admin:{},domain=rival.test", origin.port()), 78);
+    assert!(output.contains("admin.toml") || output.contains("skipped site admin"), "{output}");
+    assert_eq!(statuses(), [200, 503]);
+
+    machine.write("sites.d/admin.toml", &admin);
+    machine.expect("reload", 0);
+    eventually("the corrected site is served", || statuses() == [200, 403]);
+    assert!(!web.problems().contains("admin.toml"), "{}", web.problems());
+
+    // A new file that conflicts with a protected site does not get its route.
+    web.end();
+    machine.write("sites.d/a-copy.toml", &site("copy", "path = '/admin'\n"));
+    let web = machine.start("backend", "web");
+    web.wait_problem(&["a-copy.toml", "is on one route"]);
+    eventually("the old sites are served", || statuses() == [200, 403]);
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn balancer_starts_without_a_broken_site() {
+    let origin = Origin::named("other");
+    let mut machine = Machine::new(&app("main", origin.port(), ""));
+    machine.write("sites.d/listed.toml", &app("listed", origin.port(), "backends = ['127.0.0.1']\n"));
+    machine.start("lb", "lb").end();
+
+    machine.edit("sites.d/listed.toml", |text| text + "unknown = 1\n");
+    let lb = machine.start("lb", "lb");
+    lb.wait_problem(&["sites.d/listed.toml:6:1"]);
+    lb.wait_ready_backends("main", 1);
+    let address = SocketAddr::from(([127, 0, 0, 1], 80));
+    assert_eq!(["main", "listed"].map(|name| status(address, name)), [200, 503]);
+
+    machine.expect("delete listed", 0);
+    eventually("the deleted site has no route", || status(address, "listed") == 404);
+    lb.wait_no_problem();
+}
+
+#[test]
+#[ignore = "needs namespaces"]
 fn deleted_site_of_a_balancer_is_no_outage() {
     let webhook = Recorder::named("ok");
     let origin = Origin::named("other");

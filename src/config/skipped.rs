@@ -1,0 +1,225 @@
+//! Lets a node start although the files of some sites have errors.
+//!
+//! Leaving out a site is not enough: the requests for its `example.com/admin` would go to the site that has
+//! `example.com`, without a protection. The broken file cannot say which routes it has. So a node saves the routes of
+//! the sites that it runs, and *holds* those of a skipped site: it offers them without ever becoming ready.
+//!
+//! The state file has one line for each application: its site, name, protocol, listen port, domains and paths.
+//! A later version may append words.
+//!
+//! ```text
+//! shop admin http 80 example.com,www.example.com /admin
+//! ```
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use scrimp_model::app::App;
+use scrimp_model::member::Role;
+use scrimp_model::name::SiteName;
+use scrimp_model::tunnel::SOCKET_PORT;
+use scrimp_model::wire::DAMAGED;
+use scrimp_sys::state_file::StateFile;
+
+use super::error::{ConfigError, ConfigErrors, ErrorCollector, SourcePosition};
+use super::{AppConfig, Config, Purpose, SITES_D, Sources, app, site};
+
+/// The sites that a node has left out at its start.
+#[derive(Debug, Clone, Default)]
+pub struct Skipped {
+    /// The skipped files, each with its errors.
+    pub files: BTreeMap<PathBuf, Vec<ConfigError>>,
+    /// The applications that the node ran before, and lacks now. Empty if no file is skipped.
+    pub apps: Vec<SavedApp>,
+}
+
+/// The routes of an application that a node has run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SavedApp {
+    /// The site that had the application.
+    pub site: SiteName,
+    /// The application, without its settings. Its port is a placeholder.
+    pub app: App,
+}
+
+impl SavedApp {
+    /// Whether `other` has the name or a route of this application.
+    fn is_claimed_by(&self, other: &AppConfig) -> bool {
+        self.app.name == other.app.name || app::share_route(&self.app, &other.app)
+    }
+}
+
+/// Reads the configuration of a starting node. Skips the sites whose files have errors: see [`Config::skipped`].
+///
+/// # Errors
+/// All errors of the configuration, if one of them is not in a site's file. The same holds if the node has no saved
+/// routes, as at its first start, because it then cannot know which requests a skipped site would protect.
+pub fn load_for_start(sources: &Sources<'_>, role: Role) -> Result<Config, ConfigErrors> {
+    super::load(sources, Purpose::Run(role)).or_else(|errors| skip_sites(sources, role).ok_or(errors))
+}
+
+/// Reads the configuration without the sites that have errors. Returns `None` if that is not enough, or not safe.
+///
+/// It begins with the main file, and adds one site after the other. The position of an error would not tell which site
+/// to skip: a mistake in one file can appear as a conflict in another.
+fn skip_sites(sources: &Sources<'_>, role: Role) -> Option<Config> {
+    let listing_errors = ErrorCollector::default();
+    let directory = sources.reader(&listing_errors).files.directory;
+    let all_files = site::list_files(&directory, &listing_errors);
+    listing_errors.into_result(()).ok()?;
+
+    let mut config = read_without(sources, role, &all_files, &all_files, &[]).ok()?;
+    let saved = config.routes_file().load(from_text).content()?;
+    let mut files: BTreeMap<_, _> = all_files.iter().map(|file| (file.clone(), Vec::new())).collect();
+
+    // Repeat while sites are added, because a site may take over a route once its former site is known to lack it.
+    let mut has_added = true;
+    while has_added {
+        has_added = false;
+        for file in Vec::from_iter(files.keys().cloned()) {
+            files.remove(&file);
+            let others = Vec::from_iter(files.keys().cloned());
+            match read_without(sources, role, &all_files, &others, &saved) {
+                Ok(larger) => {
+                    config = larger;
+                    has_added = true;
+                }
+                Err(ConfigErrors(errors)) => drop(files.insert(file, errors)),
+            }
+        }
+    }
+
+    // Hold the routes of a site without a file too, because a skipped file may be that site under a new name.
+    let is_missing = |saved: &SavedApp| {
+        config.texts.of(Some(&saved.site)).is_none() && !config.apps.iter().any(|other| saved.is_claimed_by(other))
+    };
+    let apps = saved.into_iter().filter(is_missing).collect();
+    Some(Config { skipped: Skipped { files, apps }, ..config })
+}
+
+/// Reads the configuration with `all_files` of `sites.d`, except the `skipped` ones. It is an error if an application
+/// has a name or a route that is `saved` for a skipped file.
+fn read_without(
+    sources: &Sources<'_>,
+    role: Role,
+    all_files: &[PathBuf],
+    skipped: &[PathBuf],
+    saved: &[SavedApp],
+) -> Result<Config, ConfigErrors> {
+    let config_errors = ErrorCollector::default();
+    let mut reader = sources.reader(&config_errors);
+    reader.site_paths = Some(all_files.iter().filter(|file| !skipped.contains(file)).cloned().collect());
+    let config = super::read(sources, Purpose::Run(role), &reader, None, &config_errors);
+
+    let skipped_sites: Vec<SiteName> = skipped.iter().filter_map(|file| site::name_of(file).ok()).collect();
+    reject_claims(&config, saved.iter().filter(|saved| skipped_sites.contains(&saved.site)), &config_errors);
+    config_errors.into_result(config)
+}
+
+/// Returns the sites that stay skipped after a node has read the file of `site` again, which gave the configuration
+/// `new`. Records an error if `new` takes a name or a route from them.
+pub(super) fn remaining(old: &Skipped, site: Option<&SiteName>, new: &Config, errors: &ErrorCollector) -> Skipped {
+    let mut skipped = old.clone();
+    if let Some(site) = site {
+        skipped.files.retain(|file, _| site::name_of(file).ok().as_ref() != Some(site));
+        skipped.apps.retain(|saved| saved.site != *site);
+    }
+    if skipped.files.is_empty() {
+        return Skipped::default();
+    }
+
+    reject_claims(new, skipped.apps.iter(), errors);
+    skipped
+}
+
+/// Records an error for each of the `held` applications whose name or route an application of `config` has.
+fn reject_claims<'a>(config: &Config, held: impl Iterator<Item = &'a SavedApp>, config_errors: &ErrorCollector) {
+    for saved in held {
+        let Some(rival) = config.apps.iter().find(|other| saved.is_claimed_by(other)) else { continue };
+        let file = config.texts.path_of(rival.site.as_ref());
+        let position = file.map_or_else(SourcePosition::nowhere, |file| SourcePosition::file(&file.into()));
+
+        let message = format!(
+            "{} has the name or a route of application {} in the skipped site {}: correct that site first",
+            rival.app.name, saved.app.name, saved.site
+        );
+        config_errors.add(position, message);
+    }
+}
+
+impl Config {
+    /// Saves the routes of the sites for [`load_for_start`], and waits for the disk if they have changed. Does nothing on
+    /// a machine without `sites.d`. Ignores errors, because a node must run without a state directory too.
+    pub fn save_routes(&self) {
+        if !self.texts.directory().join(SITES_D).is_dir() {
+            return;
+        }
+
+        let is_served = |config: &&AppConfig| self.role == Some(Role::Backend) || !config.needs_backend();
+        let saved = |config: &AppConfig| Some(SavedApp { site: config.site.clone()?, app: config.app.clone() });
+        let mut apps: Vec<SavedApp> = self.apps.iter().filter(is_served).filter_map(saved).collect();
+        apps.extend_from_slice(&self.skipped.apps);
+
+        let text = to_text(&apps);
+        let file = self.routes_file();
+        let is_saved = file.peek(|old| Ok(old == text)).content() == Some(true);
+        if !is_saved {
+            let _ = file.write_durably(&text);
+        }
+    }
+
+    fn routes_file(&self) -> StateFile {
+        self.state.file("sites")
+    }
+}
+
+fn to_text(apps: &[SavedApp]) -> String {
+    let line = |SavedApp { site, app }: &SavedApp| {
+        let domains = join(&app.domains);
+        let paths = join(&app.paths);
+        format!("{site} {} {} {} {domains} {paths}\n", app.name, app.protocol, app.listen)
+    };
+    apps.iter().map(line).collect()
+}
+
+/// Parses the state file. Skips unknown lines, unless it has no others.
+fn from_text(text: &str) -> Result<Vec<SavedApp>, String> {
+    let apps: Vec<SavedApp> = text.lines().filter_map(from_line).collect();
+    let is_whole = text.is_empty() || (text.ends_with('\n') && !text.contains('\0') && !apps.is_empty());
+    if is_whole { Ok(apps) } else { Err(DAMAGED.to_owned()) }
+}
+
+fn from_line(line: &str) -> Option<SavedApp> {
+    let [site, name, protocol, listen, domains, paths, ..] = Vec::from_iter(line.split(' '))[..] else { return None };
+
+    let mut app = App::new(name.parse().ok()?, protocol.parse().ok()?, SOCKET_PORT, listen.parse().ok()?);
+    app.domains = split(domains)?;
+    app.paths = split(paths)?;
+    Some(SavedApp { site: site.parse().ok()?, app })
+}
+
+/// Writes a list as one word. An empty list is `-`.
+fn join(list: &[impl ToString]) -> String {
+    let words: Vec<String> = list.iter().map(ToString::to_string).collect();
+    if words.is_empty() { "-".to_owned() } else { words.join(",") }
+}
+
+fn split<T: FromStr>(word: &str) -> Option<Vec<T>> {
+    word.split(',').filter(|item| *item != "-").map(|item| item.parse().ok()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use scrimp_model::testing::{Growth, check_text};
+
+    use super::*;
+
+    #[test]
+    fn format_of_the_saved_routes() {
+        let text = "shop admin http 80 *.example.com,example.com /admin,/api\nmail smtp tcp 25 - /\n";
+        let apps = from_text(text).unwrap();
+        assert_eq!(to_text(&apps), text);
+        assert_eq!(check_text("state-sites", Growth::Lines, text, |text| from_text(text).ok()), apps);
+    }
+}
