@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use tokio_util::task::TaskTracker;
 
 use crate::tls::{self, Accepted, Purpose, Refusal};
-use crate::{Agent, Connection, SpareRequest, Tunnels, relay};
+use crate::{Agent, Connection, SpareRequest, Tunnels, relay, wire};
 
 const KEY: ClusterKey = ClusterKey([1; 32]);
 const NEW_KEY: ClusterKey = ClusterKey([2; 32]);
@@ -366,6 +366,41 @@ async fn burst_asks_for_more_spares() {
 
     assert_eq!(patiently(clients.join_all()).await.len(), 50);
     assert!(pair.most_waiting.load(Ordering::Relaxed) >= 40);
+}
+
+#[tokio::test]
+async fn probes_get_spares_first_and_applications_take_turns() {
+    let tunnels = Arc::<Tunnels>::default();
+    let node = invited("web-1");
+    let add_spare = async || {
+        let (stream, accepted) = handshake(&node, &holder(&[KEY]), &Removals::default()).await;
+        tunnels.add_spare(accepted.unwrap());
+        stream.unwrap()
+    };
+    let mut spares = vec![add_spare().await];
+
+    // The first client takes the only spare, and all others wait.
+    let mut tasks = JoinSet::new();
+    for app in ["flood"; 100].into_iter().chain(["shop", "shop", "connect", "request"]) {
+        let node_address = ([127, 0, 0, 1], 80).into();
+        let target = TunnelTarget { node: node.pass.digest(), app: app.parse().unwrap(), port: PORT, node_address };
+        let tunnels = Arc::clone(&tunnels);
+        tasks.spawn(async move {
+            match app {
+                "connect" => tunnels.probe(&target).await,
+                "request" => tunnels.open_for_probe(&target).await.map(drop),
+                _ => tunnels.open(&target).await.map(drop),
+            }
+        });
+        tokio::task::yield_now().await;
+    }
+
+    for expected in ["connect", "request", "flood", "shop", "flood", "shop", "flood", "flood"] {
+        let mut spare = add_spare().await;
+        let open: wire::Open = patiently(wire::receive(&mut spare)).await.unwrap();
+        assert_eq!(open.app.as_str(), expected);
+        spares.push(spare);
+    }
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 
 mod link;
 mod spare;
+mod waiters;
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -27,6 +28,7 @@ use tracing::debug;
 
 use self::link::{Link, WAIT_MAX};
 use self::spare::{Loss, Spare};
+use self::waiters::Lane;
 use crate::SpareRequest;
 use crate::socket::{Connection, InUse};
 use crate::tls::Accepted;
@@ -188,7 +190,15 @@ impl Tunnels {
     /// connect to the application or does not offer it, `HostUnreachable` if the backend has no tunnel, and
     /// `NotConnected` after [`Tunnels::close_spares`].
     pub async fn open(&self, target: &TunnelTarget) -> io::Result<Connection> {
-        self.connect(target, false).await
+        self.connect(target, Lane::Client(&target.app), false).await
+    }
+
+    /// Like [`Tunnels::open`], for a probe that sends a request. It gets a tunnel connection before all waiting clients.
+    ///
+    /// # Errors
+    /// As for [`Tunnels::open`].
+    pub async fn open_for_probe(&self, target: &TunnelTarget) -> io::Result<Connection> {
+        self.connect(target, Lane::Probe, false).await
     }
 
     /// Like [`Tunnels::open`], but fails after the timeout `limit`. While other connections of the node receive data,
@@ -228,14 +238,14 @@ impl Tunnels {
     /// # Errors
     /// As for [`Tunnels::open`].
     pub async fn probe(&self, target: &TunnelTarget) -> io::Result<()> {
-        self.connect(target, true).await.map(drop)
+        self.connect(target, Lane::Probe, true).await.map(drop)
     }
 
-    async fn connect(&self, target: &TunnelTarget, is_probe: bool) -> io::Result<Connection> {
+    async fn connect(&self, target: &TunnelTarget, lane: Lane<'_>, is_probe: bool) -> io::Result<Connection> {
         let open = Open { app: target.app.clone(), port: target.port, is_probe };
 
         for _ in 0..ATTEMPTS_MAX {
-            let mut spare = self.take(target.node).await?;
+            let mut spare = self.take(target.node, lane).await?;
             let began = Instant::now();
             self.register(target.node, &mut spare)?;
 
@@ -255,10 +265,10 @@ impl Tunnels {
         Err(self.no_tunnel())
     }
 
-    /// Takes an idle tunnel connection of `node`, or waits until the node dials one.
-    async fn take(&self, node: PassDigest) -> io::Result<Spare> {
+    /// Takes an idle tunnel connection of `node`, or waits in `lane` until the node dials one.
+    async fn take(&self, node: PassDigest, lane: Lane<'_>) -> io::Result<Spare> {
         let (sender, receiver) = oneshot::channel();
-        self.with_link(node, |link| link.take(sender));
+        self.with_link(node, |link| link.take(lane, sender));
         receiver.await.map_err(|_| self.no_tunnel())
     }
 

@@ -50,7 +50,9 @@ pub(super) async fn run(
     let delay = |target: &TunnelTarget| TUNNEL_ROUND_TRIPS * tunnels.round_trip(target.node);
     let load = &endpoint.load;
     let result = match (&endpoint.tunnel, request) {
-        (Some(target), Some(request)) => send_request(record(tunnels.open(target), load), request, delay(target)).await,
+        (Some(target), Some(request)) => {
+            send_request(record(tunnels.open_for_probe(target), load), request, delay(target)).await
+        }
         (Some(target), None) => {
             let limit = CONNECT_PROBE_TIMEOUT + delay(target);
             connect(record(tunnels.probe(target), load), limit).await.map(|()| Reaction::Normal)

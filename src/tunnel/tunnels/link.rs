@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use scrimp_model::member::NodeId;
 use scrimp_model::pass::{BackendKey, Pass};
-use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::spare::{Loss, Spare};
+use super::waiters::{Lane, Waiter, Waiters};
 use crate::DIALS_MAX;
 use crate::shared_time::SharedTime;
 use crate::socket::{Handle, Source};
@@ -45,8 +45,7 @@ pub(super) struct Link {
     pass: Option<Arc<Pass>>,
     /// The idle connections, oldest first.
     spares: VecDeque<Watched>,
-    /// The clients that wait for an idle tunnel connection, the oldest first.
-    waiters: VecDeque<oneshot::Sender<Spare>>,
+    waiters: Waiters,
     in_use: Vec<Weak<Handle>>,
     /// When a connection in use last delivered data, or a waiting client got a new tunnel connection.
     last_data: Arc<SharedTime>,
@@ -125,7 +124,7 @@ impl Link {
         !self.is_connected() && self.handles().next().is_none()
     }
 
-    /// Gives a new tunnel connection to the client that has waited longest, or stores it if no client waits. For a
+    /// Gives a new tunnel connection to the client whose turn it is, or stores it if no client waits. For a
     /// stored connection, it calls `watcher` to spawn the task that notices when it closes.
     pub(super) fn add(&mut self, mut spare: Spare, id: u64, watcher: impl FnOnce() -> AbortOnDropHandle<()>) {
         let now = spare.arrived;
@@ -134,7 +133,7 @@ impl Link {
         self.follow_source(&spare.source);
         self.supply = Supply::Stocked;
 
-        while let Some(waiter) = self.waiters.pop_front() {
+        while let Some(waiter) = self.waiters.pop() {
             match waiter.send(spare) {
                 Ok(()) => {
                     self.last_data.set(now);
@@ -178,14 +177,14 @@ impl Link {
         }
     }
 
-    /// Sends the newest idle tunnel connection to `client`, or queues the client until one arrives. Drops `client` if
-    /// the node has no tunnel.
-    pub(super) fn take(&mut self, client: oneshot::Sender<Spare>) {
+    /// Sends the newest idle tunnel connection to `client`, or queues the client in `lane` until one arrives. Drops
+    /// `client` if the node has no tunnel.
+    pub(super) fn take(&mut self, lane: Lane<'_>, client: Waiter) {
         if let Some(Watched { spare, .. }) = self.spares.pop_back() {
             let _ = client.send(spare);
             self.note_shortage(Instant::now());
         } else if self.is_connected() {
-            self.waiters.push_back(client);
+            self.waiters.push(lane, client);
         }
     }
 
@@ -267,7 +266,7 @@ impl Link {
     /// Closes the idle tunnel connections, and fails the clients that wait for one.
     pub(super) fn close(&mut self) {
         self.spares.clear();
-        self.waiters.clear();
+        self.waiters = Waiters::default();
         self.supply = Supply::Down;
     }
 
@@ -313,7 +312,7 @@ impl Link {
     /// If it is time to ask the node for more tunnel connections, returns the number of waiting clients and records the
     /// request as sent.
     pub(super) fn request(&mut self, now: Instant) -> Option<u16> {
-        self.waiters.retain(|waiter| !waiter.is_closed());
+        self.waiters.remove_closed();
         let waiting = self.waiters.len().min(DIALS_MAX);
 
         let has_more_waiters = self.last_request.is_none_or(|last| waiting > last.waiting);
