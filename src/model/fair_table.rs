@@ -1,4 +1,4 @@
-//! A table that shares a limit fairly between owners, such as client addresses or nodes.
+//! A table that shares a limit fairly between owners, such as client addresses.
 //!
 //! One owner may have all entries while no other needs them. When the table is full, the caller evicts an entry of the
 //! owner that has the most. Each operation takes logarithmic time, so a flood from many owners does not slow it down.
@@ -32,8 +32,6 @@ pub struct Largest<O> {
     pub count: usize,
     /// The key of the oldest entry of the owner that has the most entries.
     pub oldest: Key<O>,
-    /// The owner's newest entry.
-    pub newest: Key<O>,
 }
 
 impl<O, T> Default for FairTable<O, T> {
@@ -56,8 +54,7 @@ impl<O: Copy + Ord, T> FairTable<O, T> {
     /// Returns the owner with the most entries, or `None` if the table is empty.
     pub fn largest(&self) -> Option<Largest<O>> {
         let &(count, Reverse(oldest), owner) = self.ranking.last()?;
-        let newest = *self.owners.get(&owner)?.keys().next_back()?;
-        Some(Largest { count, oldest: Key { owner, number: oldest }, newest: Key { owner, number: newest } })
+        Some(Largest { count, oldest: Key { owner, number: oldest } })
     }
 
     /// Adds the value that `make` returns for the new key.
@@ -123,7 +120,6 @@ mod tests {
 
         assert_eq!(add(&mut table, 3, 100), Some(93), "a new owner takes an entry of the flood");
         assert_eq!([1, 2, 3, 4].map(|owner| table.count_of(owner)), [1, 6, 1, 0]);
-        assert_eq!(table.remove(table.largest().unwrap().newest), Some(99));
         assert_eq!([table.remove(first), table.remove(first)], [Some(0), None]);
     }
 

@@ -56,7 +56,7 @@ impl UseReport {
             ),
             Availability::Full => (
                 format!("a connection of {node} to {app} was refused, because too many are open"),
-                "shrink the connection pools: the limits are 512 for each machine and balancer, and the application's `connections`"
+                "shrink the connection pools: the limits are 512 for each `[[use]]` and balancer, and the application's `connections`"
                     .to_owned(),
             ),
             Availability::NotOffered => (

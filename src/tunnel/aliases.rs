@@ -40,7 +40,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::debug;
 
 use self::gate::{ExternalProxy, Gate};
-use self::slots::{Slot, Slots};
+use self::slots::{Slot, Slots, share_of};
 use crate::relay::{self, reset_on_close};
 use crate::socket::KEEPALIVE;
 use crate::{Tunnels, udp};
@@ -366,7 +366,7 @@ impl AliasListeners {
             let target = target.get();
 
             // While this waits for a free slot, further clients stay in the listen queue.
-            let slot = slots.take(target.node).await;
+            let slot = slots.take(share_of(target.node).site(&target.app)).await;
             self.relays.spawn(async move {
                 if let Err(error) = serve(&tunnels, newest, client, &slot).await {
                     debug!(

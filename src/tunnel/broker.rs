@@ -21,7 +21,7 @@ use scrimp_model::backend::{Backend, BackendHealth, Lease};
 use scrimp_model::name::AppName;
 use scrimp_model::pass::{Origin, Pass};
 use scrimp_model::pool::Pools;
-use scrimp_model::share::KeyOwner;
+use scrimp_model::share::{KeyOwner, Owner};
 use scrimp_report::problem::{Alerting, Kind};
 use scrimp_report::{Availability, UseReport};
 use scrimp_sys::time::sleep_until;
@@ -35,7 +35,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::debug;
 
-use crate::aliases::slots::{Slot, Slots};
+use crate::aliases::slots::{Slot, Slots, share_of};
 use crate::relay::{Relay, reset_on_close};
 use crate::socket::wait_until_dead;
 use crate::tls::{Accepted, Purpose};
@@ -43,8 +43,9 @@ use crate::uses::WATCH_LIFE;
 use crate::wire::{self, Names};
 use crate::{Connection, Socket, Tunnels};
 
-/// Maximum number of connections to internal applications for one pass, that is, for one node.
-const CONNECTIONS_PER_PASS: usize = 512;
+/// Maximum number of connections of one node to one internal application. Each application has its own limit, so that
+/// a program with too many connections takes none from the other programs of its machine.
+const CONNECTIONS_PER_USE: usize = 512;
 
 /// Maximum number of connections of all nodes together. Each takes 3 file descriptors, and about 40 KB while it is
 /// idle.
@@ -148,38 +149,39 @@ impl Broker {
 
         loop {
             tokio::select! {
-                Some((mut client, Names(names))) = accepted.recv() => {
-                    // Move the socket to this runtime, because the thread that did the handshake stops before the
-                    // broker's thread does.
-                    if client.stream.get_mut().0.move_here().is_err() {
-                        continue;
-                    }
+                            Some((mut client, Names(names))) = accepted.recv() => {
+                                // Move the socket to this runtime, because the thread that did the handshake stops before the
+                                // broker's thread does.
+                                if client.stream.get_mut().0.move_here().is_err() {
+                                    continue;
+                                }
 
-                    if client.purpose == Purpose::Use {
-                        // Create the connection slots lazily, on the first connection, because doing so raises the
-                        // process's limit of file descriptors.
-                        let slots = Arc::clone(connections.get_or_insert_with(connection_slots));
-                        self.open.spawn(self.clone().serve(Box::new(client), names, slots));
-                        continue;
-                    }
+                                if client.purpose == Purpose::Use {
+                                    // Create the connection slots lazily, on the first connection, because doing so raises the
+                                    // process's limit of file descriptors.
+                                    let slots = Arc::clone(connections.get_or_insert_with(connection_slots));
+                                    self.open.spawn(self.clone().serve(Box::new(client), names, slots));
+                                    continue;
+                                }
 
-                    let Some(slot) = take_slot(&watch_slots, &client.pass, WATCHES_PER_PASS) else { continue };
-                    let watcher = Watcher { pass: Arc::clone(&client.pass), apps: names.clone() };
-                    let task = watches.spawn(self.clone().watch(Box::new(client), names, slot));
-                    watchers.insert(task.id(), watcher);
-                }
-                Some(ended) = watches.join_next_with_id() => {
-                    let task = ended.map_or_else(|error| error.id(), |(id, ())| id);
-                    watchers.remove(&task);
-                }
-                Ok(()) = self.pools.changed() => {}
-                () = self.tunnels.removals_known.cancelled(), if !knows_removals => knows_removals = true,
-                () = sleep_until(report_at) => {
-                    report_at = None;
-                    self.report(watchers.values());
-                    continue;
-                }
-            }
+                                let owner = share_of(client.pass.digest()).into();
+            let Some(slot) = take_slot(&watch_slots, owner, WATCHES_PER_PASS) else { continue };
+                                let watcher = Watcher { pass: Arc::clone(&client.pass), apps: names.clone() };
+                                let task = watches.spawn(self.clone().watch(Box::new(client), names, slot));
+                                watchers.insert(task.id(), watcher);
+                            }
+                            Some(ended) = watches.join_next_with_id() => {
+                                let task = ended.map_or_else(|error| error.id(), |(id, ())| id);
+                                watchers.remove(&task);
+                            }
+                            Ok(()) = self.pools.changed() => {}
+                            () = self.tunnels.removals_known.cancelled(), if !knows_removals => knows_removals = true,
+                            () = sleep_until(report_at) => {
+                                report_at = None;
+                                self.report(watchers.values());
+                                continue;
+                            }
+                        }
 
             report_at = report_at.or_else(|| Some(Instant::now() + REPORT_DELAY));
         }
@@ -268,9 +270,10 @@ impl Broker {
         let dead = wait_until_dead(&stream.get_ref().0.tcp);
 
         let work = async {
+            let owner = share_of(pass.digest()).site(app);
             let admitted = match self.state(pass, app) {
                 state if state > Availability::Failing => Err(state),
-                _ => take_slot(&slots, pass, CONNECTIONS_PER_PASS).ok_or(Availability::Full),
+                _ => take_slot(&slots, owner, CONNECTIONS_PER_USE).ok_or(Availability::Full),
             };
             let opened = match &admitted {
                 // Box the large connect future, so that a connection that idles for days does not keep its memory.
@@ -420,11 +423,10 @@ impl Broker {
     }
 }
 
-/// Takes a connection slot for the node with the credential `pass`. Returns `None` if the node already has `limit`
-/// slots, or if all slots are taken and the node has its fair share.
-fn take_slot(slots: &Arc<Slots>, pass: &Pass, limit: usize) -> Option<Slot> {
-    let node = pass.digest();
-    if slots.count_of(node) < limit { slots.try_take(node) } else { None }
+/// Takes a connection slot for `owner`. Returns `None` if it already has `limit` slots, or if all slots are taken and it
+/// has its fair share.
+fn take_slot(slots: &Arc<Slots>, owner: Owner, limit: usize) -> Option<Slot> {
+    if slots.count_of(owner) < limit { slots.try_take(owner) } else { None }
 }
 
 fn connection_slots() -> Arc<Slots> {

@@ -1,18 +1,25 @@
-//! Shares a number of connections fairly between nodes.
+//! Shares a number of connections fairly between nodes, and within a node between applications.
 //!
-//! One node may have all slots while no other node needs them. When all are taken, a new client evicts the newest
-//! connection of the node that has the most. It waits instead if that would not make the shares more even.
+//! One owner may have all slots while no other needs them. When all are taken, a new client evicts the newest
+//! connection of the largest user. It waits instead if that would not make the shares more even.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use scrimp_model::fair_table::{FairTable, Key};
 use scrimp_model::pass::PassDigest;
+use scrimp_model::share::{KeyOwner, Owner, Shares};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// A limited number of connection slots, shared fairly between nodes.
+/// Returns the share of the node with this credential. Unlike with [`KeyOwner::of_pass`], each machine of a reusable
+/// invitation has its own. Otherwise the first machines of an application could leave no connection to the next one.
+pub(crate) fn share_of(node: PassDigest) -> KeyOwner {
+    KeyOwner::named(&u128::from_be_bytes(node.0).to_string())
+}
+
+/// A limited number of connection slots, shared fairly between owners.
 #[derive(Debug)]
 pub(crate) struct Slots {
     limit: usize,
@@ -20,41 +27,72 @@ pub(crate) struct Slots {
     freed: Notify,
 }
 
-/// The slots in use, by node. The token of a slot is cancelled when its connection is evicted.
-type Taken = FairTable<PassDigest, CancellationToken>;
+/// The owner of a slot, and its sequence number.
+type Key = (Owner, u64);
+
+/// The slots in use.
+#[derive(Debug, Default)]
+struct Taken {
+    /// The token of a slot is cancelled when its connection is evicted.
+    tokens: BTreeMap<Key, CancellationToken>,
+    shares: Shares,
+    last_number: u64,
+}
+
+impl Taken {
+    fn insert(&mut self, owner: Owner, token: CancellationToken) -> Key {
+        self.last_number += 1;
+        let key = (owner, self.last_number);
+        self.tokens.insert(key, token);
+        self.shares.add(owner, 1);
+        key
+    }
+
+    /// Frees a slot. Returns `None` if it was evicted before.
+    fn remove(&mut self, key @ (owner, _): Key) -> Option<CancellationToken> {
+        let token = self.tokens.remove(&key)?;
+        self.shares.subtract(owner, 1);
+        Some(token)
+    }
+
+    fn newest_of(&self, owner: Owner) -> Option<Key> {
+        self.tokens.range((owner, 0)..=(owner, u64::MAX)).next_back().map(|(key, _)| *key)
+    }
+}
 
 impl Slots {
     pub(crate) fn new(limit: usize) -> Self {
         Self { limit, taken: Mutex::default(), freed: Notify::new() }
     }
 
-    /// Waits for a slot for a connection to `node`.
-    pub(super) async fn take(self: &Arc<Self>, node: PassDigest) -> Slot {
+    /// Waits for a slot for a connection of `owner`.
+    pub(super) async fn take(self: &Arc<Self>, owner: Owner) -> Slot {
         loop {
             let freed = self.freed.notified();
-            if let Some(slot) = self.try_take(node) {
+            if let Some(slot) = self.try_take(owner) {
                 return slot;
             }
             freed.await;
         }
     }
 
-    /// Returns how many slots `node` has.
-    pub(crate) fn count_of(&self, node: PassDigest) -> usize {
-        self.taken.lock().count_of(node)
+    /// Returns how many slots `owner` has.
+    pub(crate) fn count_of(&self, owner: Owner) -> usize {
+        self.taken.lock().shares.of(owner)
     }
 
-    /// Takes a slot for `node`. If all are taken, it evicts a connection of the node that has the most, or returns
-    /// `None` if `node` already has its fair share.
-    pub(crate) fn try_take(self: &Arc<Self>, node: PassDigest) -> Option<Slot> {
+    /// Takes a slot for `owner`. If all are taken, it evicts a connection of the largest user, or returns `None` if
+    /// `owner` already has its fair share.
+    pub(crate) fn try_take(self: &Arc<Self>, owner: Owner) -> Option<Slot> {
         let mut taken = self.taken.lock();
-        if taken.count() >= self.limit {
-            let largest = taken.largest().filter(|largest| largest.count > taken.count_of(node) + 1)?;
-            taken.remove(largest.newest)?.cancel();
+        if taken.shares.total() >= self.limit {
+            let donor = taken.shares.donor_for(owner)?;
+            let newest = taken.newest_of(donor)?;
+            taken.remove(newest)?.cancel();
         }
 
         let evicted = CancellationToken::new();
-        let key = taken.insert_with(node, |_| evicted.clone());
+        let key = taken.insert(owner, evicted.clone());
         Some(Slot { slots: Arc::clone(self), key, evicted })
     }
 }
@@ -62,15 +100,15 @@ impl Slots {
 /// The slot of one connection. Dropping it frees the slot.
 pub(crate) struct Slot {
     slots: Arc<Slots>,
-    key: Key<PassDigest>,
+    key: Key,
     evicted: CancellationToken,
 }
 
 impl Slot {
-    /// Runs `work`. Aborts it with an error if the slot is evicted in favor of another node.
+    /// Runs `work`. Aborts it with an error if the slot is evicted in favor of another owner.
     pub(crate) async fn hold<T>(&self, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         let outcome = self.evicted.run_until_cancelled(work).await;
-        outcome.unwrap_or_else(|| Err(io::Error::other("all slots are taken, and this node has the most")))
+        outcome.unwrap_or_else(|| Err(io::Error::other("all slots are taken, and this application has the most")))
     }
 }
 
@@ -88,16 +126,20 @@ mod tests {
 
     #[test]
     fn shares_become_even_and_then_stay() {
-        let slots = Arc::new(Slots::new(7));
-        let fill = |node| -> Vec<Slot> { std::iter::from_fn(|| slots.try_take(PassDigest([node; 16]))).collect() };
+        let owner = |node, app: &str| share_of(PassDigest([node; 16])).site(&app.parse().unwrap());
 
-        let first = fill(1);
-        let second = fill(2);
-        assert_eq!([first.len(), second.len(), fill(1).len()], [7, 3, 0]);
+        for newcomer in [owner(2, "blog"), owner(1, "shop")] {
+            let slots = Arc::new(Slots::new(7));
+            let fill = |owner| -> Vec<Slot> { std::iter::from_fn(|| slots.try_take(owner)).collect() };
 
-        assert!(first.iter().enumerate().all(|(at, slot)| slot.evicted.is_cancelled() == (at >= 4)));
+            let first = fill(owner(1, "blog"));
+            let second = fill(newcomer);
+            assert_eq!([first.len(), second.len(), fill(owner(1, "blog")).len()], [7, 3, 0]);
 
-        drop((first, second));
-        assert_eq!(slots.taken.lock().count(), 0);
+            assert!(first.iter().enumerate().all(|(at, slot)| slot.evicted.is_cancelled() == (at >= 4)));
+
+            drop((first, second));
+            assert_eq!(slots.taken.lock().shares.total(), 0);
+        }
     }
 }

@@ -206,12 +206,26 @@ fn closed_connection_leaves_the_queue() {
 }
 
 #[test]
-fn one_key_has_at_most_512_connections() {
-    rustix::process::setrlimit(rustix::process::Resource::Nofile, {
-        let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
-        rustix::process::Rlimit { current: limit.maximum, ..limit }
-    })
-    .unwrap();
+fn full_application_leaves_connections_to_another_of_the_machine() {
+    let cluster = Cluster::new();
+    let origin = Origin::greeting("one");
+    let [cache_port, db_port] = [(); 2].map(|()| free_port());
+    let lb = cluster.balancer("lb", "");
+    let _db = start(&cluster, "db", "--offer cache --offer db", &(offer("cache", &origin) + &offer("db", &origin)));
+    let web = start(&cluster, "web", "--use cache --use db", &(use_at("cache", cache_port) + &use_at("db", db_port)));
+    lb.wait_ready_backends("cache", 1);
+    lb.wait_ready_backends("db", 1);
+    web.wait_ready().wait_no_problem();
+
+    let all: Vec<TcpStream> = (0..512).map(|_| greet(cache_port).unwrap().1).collect();
+    assert!(greet(cache_port).is_err());
+
+    greet(db_port).unwrap();
+    assert!(all.iter().all(echoes), "an open connection was closed to make room");
+}
+
+#[test]
+fn one_key_has_at_most_512_connections_to_an_application() {
     let trio = Trio::start("");
     let mut all: Vec<TcpStream> = (0..512).map(|_| greet(trio.port).unwrap().1).collect();
     assert!(greet(trio.port).is_err());
