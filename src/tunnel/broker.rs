@@ -149,39 +149,39 @@ impl Broker {
 
         loop {
             tokio::select! {
-                            Some((mut client, Names(names))) = accepted.recv() => {
-                                // Move the socket to this runtime, because the thread that did the handshake stops before the
-                                // broker's thread does.
-                                if client.stream.get_mut().0.move_here().is_err() {
-                                    continue;
-                                }
+                Some((mut client, Names(names))) = accepted.recv() => {
+                    // Move the socket to this runtime, because the thread that did the handshake stops before the
+                    // broker's thread does.
+                    if client.stream.get_mut().0.move_here().is_err() {
+                        continue;
+                    }
 
-                                if client.purpose == Purpose::Use {
-                                    // Create the connection slots lazily, on the first connection, because doing so raises the
-                                    // process's limit of file descriptors.
-                                    let slots = Arc::clone(connections.get_or_insert_with(connection_slots));
-                                    self.open.spawn(self.clone().serve(Box::new(client), names, slots));
-                                    continue;
-                                }
+                    if client.purpose == Purpose::Use {
+                        // Create the connection slots lazily, on the first connection, because doing so raises the
+                        // process's limit of file descriptors.
+                        let slots = Arc::clone(connections.get_or_insert_with(connection_slots));
+                        self.open.spawn(self.clone().serve(Box::new(client), names, slots));
+                        continue;
+                    }
 
-                                let owner = share_of(client.pass.digest()).into();
-            let Some(slot) = take_slot(&watch_slots, owner, WATCHES_PER_PASS) else { continue };
-                                let watcher = Watcher { pass: Arc::clone(&client.pass), apps: names.clone() };
-                                let task = watches.spawn(self.clone().watch(Box::new(client), names, slot));
-                                watchers.insert(task.id(), watcher);
-                            }
-                            Some(ended) = watches.join_next_with_id() => {
-                                let task = ended.map_or_else(|error| error.id(), |(id, ())| id);
-                                watchers.remove(&task);
-                            }
-                            Ok(()) = self.pools.changed() => {}
-                            () = self.tunnels.removals_known.cancelled(), if !knows_removals => knows_removals = true,
-                            () = sleep_until(report_at) => {
-                                report_at = None;
-                                self.report(watchers.values());
-                                continue;
-                            }
-                        }
+                    let owner = share_of(client.pass.digest()).into();
+                    let Some(slot) = take_slot(&watch_slots, owner, WATCHES_PER_PASS) else { continue };
+                    let watcher = Watcher { pass: Arc::clone(&client.pass), apps: names.clone() };
+                    let task = watches.spawn(self.clone().watch(Box::new(client), names, slot));
+                    watchers.insert(task.id(), watcher);
+                }
+                Some(ended) = watches.join_next_with_id() => {
+                    let task = ended.map_or_else(|error| error.id(), |(id, ())| id);
+                    watchers.remove(&task);
+                }
+                Ok(()) = self.pools.changed() => {}
+                () = self.tunnels.removals_known.cancelled(), if !knows_removals => knows_removals = true,
+                () = sleep_until(report_at) => {
+                    report_at = None;
+                    self.report(watchers.values());
+                    continue;
+                }
+            }
 
             report_at = report_at.or_else(|| Some(Instant::now() + REPORT_DELAY));
         }

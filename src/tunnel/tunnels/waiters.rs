@@ -1,7 +1,7 @@
-//! The queue of those who wait for a tunnel connection of one node.
+//! The queue of the probes and clients that wait for a tunnel connection of one node.
 //!
-//! A node dials at most [`DIALS_MAX`](crate::DIALS_MAX) connections at once, for all its applications. These take
-//! turns, so a flood at one of them delays a client of another by one connection.
+//! A node dials at most [`DIALS_MAX`](crate::DIALS_MAX) connections at once, for all its applications. The
+//! applications take turns, so a flood at one delays a client of another by one connection.
 
 use std::collections::VecDeque;
 
