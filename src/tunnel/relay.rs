@@ -130,6 +130,7 @@ pub(crate) async fn copy<A: AsyncRead + AsyncWrite + AsFd + Unpin>(
 
     let dead = is_internal.then(|| Box::pin(crate::losses::wait_for(tls.get_ref().0)));
     let mut relay = Relay::new(&mut *tls, &mut *app);
+    relay.half_close = poll_close_notify;
     let copy = poll_fn(|cx| relay.poll(cx));
     let outcome = match dead {
         Some(dead) => tokio::select! {
@@ -153,6 +154,15 @@ pub(crate) async fn copy<A: AsyncRead + AsyncWrite + AsFd + Unpin>(
     reset_on_close(app);
     reset_on_close(tls.get_ref().0);
     Err(Cut { error, is_unanswered, is_one_way })
+}
+
+/// Half-closes a connection to a balancer with `close_notify` alone, so that the balancer sends the first FIN.
+///
+/// The end that sends the first FIN stays in `TIME_WAIT` for a minute, which on this node would block a local port. One
+/// site with 500 short connections a second would then leave no port for the tunnel connections of the other sites.
+fn poll_close_notify(tls: &mut Stream, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    tls.get_mut().1.send_close_notify();
+    Pin::new(tls).poll_flush(cx)
 }
 
 /// Copies between a tunnel connection and a client that has connected to a backend's loopback alias, such as nginx.
@@ -207,6 +217,8 @@ enum Flow {
 pub(crate) struct Relay<'a, T, A> {
     tls: &'a mut T,
     app: &'a mut A,
+    /// Passes the application's half close on to `tls`.
+    half_close: fn(&mut T, &mut Context<'_>) -> Poll<io::Result<()>>,
     /// From the balancer to the application.
     upload: Flow,
     /// From the application to the balancer.
@@ -235,6 +247,7 @@ impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin
         Self {
             tls,
             app,
+            half_close: |tls, cx| Pin::new(tls).poll_shutdown(cx),
             upload: Flow::Open,
             download: Flow::Open,
             write_error: None,
@@ -344,7 +357,7 @@ impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin
         }
 
         if self.download == Flow::Closing {
-            ready!(Pin::new(&mut *self.tls).poll_shutdown(cx))?;
+            ready!((self.half_close)(self.tls, cx))?;
             self.download = Flow::Closed;
         }
 

@@ -270,6 +270,23 @@ async fn large_transfers_and_half_closes_pass() {
 }
 
 #[tokio::test]
+async fn backend_leaves_the_first_fin_to_the_balancer() {
+    let pair = Pair::start(Protocol::Tcp).await;
+    let (mut client, mut app) = pair.open().await;
+    app.shutdown().await.unwrap();
+    assert_eq!(patiently(client.read(&mut [0])).await.unwrap(), 0);
+
+    // Once the backend has relayed this byte, it has finished its half close.
+    client.write_u8(1).await.unwrap();
+    patiently(app.read_u8()).await.unwrap();
+    let peeked = SockRef::from(&client.get_ref().0.tcp).peek(&mut [std::mem::MaybeUninit::uninit()]);
+    assert_eq!(peeked.map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
+
+    client.shutdown().await.unwrap();
+    assert_eq!(patiently(client.get_ref().0.tcp.peek(&mut [0])).await.unwrap(), 0);
+}
+
+#[tokio::test]
 async fn other_ends_become_resets() {
     let pair = Pair::start(Protocol::Tcp).await;
     let (client, mut app) = pair.open().await;
