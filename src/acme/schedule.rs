@@ -144,6 +144,8 @@ pub(super) struct Core {
     me: NodeId,
     /// The active balancers, and when this node first saw each.
     balancers: BTreeMap<NodeId, Instant>,
+    /// When this node first saw another member.
+    joined_at: Option<Instant>,
     /// The balancers that can order certificates, sorted. Each name is assigned to one of them.
     owners: Vec<NodeId>,
     others: Arc<Others>,
@@ -217,9 +219,16 @@ impl Core {
     /// seconds to confirm that.
     pub(super) fn set_balancers(&mut self, roster: &Roster, others: Arc<Others>, now: Now) {
         let active = roster.members.iter().filter(|member| member.state.is_active());
-        // A member counts as a balancer unless it is known to be a backend, because its role is unknown until its
-        // gossip record has arrived.
-        let active = active.filter(|member| member.role != Some(Role::Backend)).map(|member| member.id);
+        if active.clone().any(|member| member.id != roster.me) {
+            self.joined_at.get_or_insert(now.instant);
+        }
+
+        // A member's role is unknown until its gossip record has arrived. A balancer that has just joined takes such a
+        // member for a balancer, which may have the certificates. Later it must not, or a backend could stop all orders
+        // by inventing members. A balancer that joins later waits for this one instead.
+        let is_new = self.joined_at.is_none_or(|at| now.instant < at + INDEX_TIMEOUT);
+        let is_balancer = |role: Option<Role>| role.map_or(is_new, |role| role == Role::Balancer);
+        let active = active.filter(|member| is_balancer(member.role)).map(|member| member.id);
         let suspects = roster.members.iter().filter(|member| member.state == MemberState::Suspect);
         let suspects: BTreeSet<NodeId> = suspects.map(|member| member.id).collect();
 

@@ -580,6 +580,24 @@ fn balancer_orders_only_after_it_has_heard_the_others() {
 }
 
 #[test]
+fn invented_members_delay_orders_only_once() {
+    let mut world = World::new(&offers(&["shop.de"]));
+    let invent = |world: &mut World, id| {
+        let mut members = roster(&[1, id]);
+        members.members[1].role = None;
+        world.core.set_balancers(&members, Arc::default(), world.now);
+        world.run(INDEX_TIMEOUT / 2);
+    };
+
+    invent(&mut world, 2);
+    assert_eq!(world.orders, [], "the first member that a balancer meets may have the certificate");
+
+    (3..10).for_each(|id| invent(&mut world, id));
+    assert_eq!(world.orders.len(), 1);
+    assert_eq!(world.core.everywhere(world.now), [name("shop.de")]);
+}
+
+#[test]
 fn suspected_balancer_keeps_only_the_orders_that_it_has_begun() {
     let names: Vec<String> = (0..20).map(|number| format!("a{number}.de")).collect();
     let offers: Names = names.iter().map(|text| (name(text), Claimant(9))).collect();
