@@ -7,6 +7,7 @@
 use std::fmt::Display;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Parser as _;
 use clap::error::{ContextKind, ContextValue};
@@ -18,6 +19,11 @@ use scrimp_model::redact;
 use scrimp_node::ReadConfig;
 use scrimp_report::log;
 use scrimp_supervisor::process::{self, CommandError};
+
+/// The time after which an idle thread for blocking work exits, and so frees the pages that the allocator keeps for it.
+/// Such threads take turns at the work. With tokio's 10 s, all threads of a burst of DNS lookups would stay, and each
+/// would keep the memory of the routing tables that it has computed.
+const BLOCKING_THREAD_IDLE: Duration = Duration::from_millis(50);
 
 /// Runs the program, and returns its exit status.
 pub fn main() -> ExitCode {
@@ -44,7 +50,9 @@ pub fn main() -> ExitCode {
     }
 
     // One thread is enough here: the proxy's workers and the gossip have their own threads.
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().thread_keep_alive(BLOCKING_THREAD_IDLE).enable_all().build();
+    let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(error) => return failed(format!("cannot start the runtime: {error}")),
     };
