@@ -1,4 +1,7 @@
-//! Entry points for the fuzzer in `tests/fuzz`: the decoders, the encryption, and a running node.
+//! Entry points for the fuzzer in `tests/fuzz`: the decoders, the encryption, and a running node. Also an attacker
+//! for tests with real nodes.
+
+mod forger;
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -9,6 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::BytesMut;
 use foca::{Codec as _, Header, Member, State};
+pub use forger::Forger;
 use scrimp_model::app::{App, AppState, Offer, Protocol};
 use scrimp_model::member::{NodeId, Role, Roster};
 use scrimp_model::name::Port;

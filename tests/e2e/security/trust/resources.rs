@@ -1,8 +1,10 @@
 //! The shared resources that `deploy/docs/security.md` lists, and a benchmark that attacks each of them in turn.
 //!
-//! A new limit or queue that sites share needs a row on that page, and an attack in [`ROWS`].
+//! A new limit or queue that sites share needs a row on that page, and two attacks in [`ROWS`].
 
 mod attacks;
+mod gossip;
+mod offers;
 mod stage;
 
 use std::time::{Duration, Instant};
@@ -13,44 +15,44 @@ use support::{promise, repository};
 
 use super::promises::{PAGE, tests_in};
 
-const BOTH: &[Role] = &[Role::Backend, Role::Visitor];
-/// For a resource that only a member of the cluster can use.
-const BACKEND: &[Role] = &[Role::Backend];
-/// For a resource that a backend with `--domain` reaches only as any visitor does.
-const VISITOR: &[Role] = &[Role::Visitor];
-
 /// Runs an attack, and describes its effect. Panics if it had none, or if the shop was refused the resource.
 type Run = fn(&Attack<'_>) -> String;
 
-/// The first cell of each row of the page, with the positions from which the resource can be attacked, and the attack.
-const ROWS: &[(&str, &[Role], Run)] = &[
-    ("compression", BOTH, attacks::compression),
-    ("TLS handshakes", BOTH, attacks::handshakes),
-    ("encryption, relays", BOTH, attacks::relays),
-    ("cache hits", BOTH, attacks::cache_hits),
-    ("HTTP/2 streams", BOTH, attacks::streams),
-    ("password checks", BOTH, attacks::passwords),
-    ("login server", BOTH, attacks::login_server),
-    ("cached responses", BOTH, attacks::cache),
-    ("counters of clients", BOTH, attacks::counters),
-    ("connections", BOTH, attacks::connections),
-    ("idle backend connections", BACKEND, attacks::idle_connections),
-    ("memory", BOTH, attacks::memory),
-    ("temporary files", BOTH, attacks::temporary_files),
-    ("reports", BOTH, attacks::reports),
-    ("UDP flows", VISITOR, attacks::udp_flows),
-    ("connections to port 7377", VISITOR, attacks::gossip_port),
-    ("listen ports", BACKEND, attacks::listen_ports),
-    ("routes", BACKEND, attacks::routes),
-    ("certificate orders", BACKEND, attacks::certificates),
-    ("internal connections", BACKEND, attacks::internal_connections),
-    ("invitations", BACKEND, attacks::invitations),
-    ("members", BACKEND, attacks::members),
+/// The first cell of each row of the page, with the attack of a backend and that of a visitor. An attacker that has no
+/// way to use the resource makes the nearest attempt, and must gain nothing.
+const ROWS: &[(&str, Run, Run)] = &[
+    ("compression", attacks::compression, attacks::compression),
+    ("TLS handshakes", attacks::handshakes, attacks::handshakes),
+    ("encryption, relays", attacks::relays, attacks::relays),
+    ("cache hits", attacks::cache_hits, attacks::cache_hits),
+    ("HTTP/2 streams", attacks::streams, attacks::streams),
+    ("password checks", attacks::passwords, attacks::passwords),
+    ("login server", attacks::login_server, attacks::login_server),
+    ("cached responses", attacks::cache, attacks::cache),
+    ("counters of clients", attacks::counters, attacks::counters),
+    ("connections", attacks::connections, attacks::connections),
+    ("idle backend connections", attacks::idle_connections_of_many_apps, attacks::idle_connections_of_one_app),
+    ("memory", attacks::memory, attacks::memory),
+    ("temporary files", attacks::temporary_files, attacks::temporary_files),
+    ("reports", attacks::reports, attacks::reports),
+    ("UDP flows", offers::udp_apps, attacks::udp_flows),
+    ("connections to port 7377", gossip::connections_of_a_member, gossip::connections_of_a_stranger),
+    ("listen ports", offers::listen_ports, offers::unknown_ports),
+    ("routes", offers::routes, offers::unknown_routes),
+    ("certificate orders", offers::certificates, offers::unknown_server_names),
+    ("internal connections", gossip::internal_connections, gossip::internal_connections_without_a_key),
+    ("invitations", gossip::stolen_invitation, gossip::forged_invitation),
+    ("members", gossip::invented_members, gossip::members_without_a_key),
 ];
+
+/// The first row whose memory `lb.limits.memory` does not count. This one and each later one have limits of their own,
+/// which add up: 512 internal connections alone take over 10 MB. So each gets a new balancer, which must stay within the
+/// budget too. The earlier rows share one balancer, because the budget is for all of them together.
+const FIRST_ROW_OUTSIDE_BUDGET: &str = "connections to port 7377";
 
 /// The time between two visits to the shop.
 const VISIT_INTERVAL: Duration = Duration::from_millis(15);
-const VISITS_MAX: u32 = 2000;
+const VISITS_MAX: u32 = 8000;
 
 /// Returns the cells of each row of the page's table of shared resources.
 fn table() -> Vec<Vec<&'static str>> {
@@ -63,17 +65,19 @@ fn table() -> Vec<Vec<&'static str>> {
 #[test]
 fn each_shared_resource_has_a_limit_a_share_a_test_and_an_attack() {
     let tests = [tests_in(&repository("src")), tests_in(&repository("tests"))].concat();
-    let mut listed = Vec::new();
 
     for row in table() {
         let [resource, limit, share, test] = row[..] else { panic!("{row:?} does not have four cells") };
         assert!(!limit.is_empty() && !share.is_empty(), "{resource} lacks a limit or a share");
         assert!(tests.iter().any(|name| name == test.trim_matches('`')), "`tests/run` has no test {test}");
-        listed.push(resource);
     }
+    assert_each_row_is_attacked();
+}
 
+fn assert_each_row_is_attacked() {
+    let listed: Vec<&str> = table().iter().map(|row| row[0]).collect();
     let attacked: Vec<&str> = ROWS.iter().map(|(resource, ..)| *resource).collect();
-    assert_eq!(listed, attacked, "each row of the page needs an attack in ROWS");
+    assert_eq!(listed, attacked, "each row of the page needs the attacks of a backend and of a visitor in ROWS");
 }
 
 /// The consequences of one attack for the shop and the balancer.
@@ -137,21 +141,30 @@ impl fmt::Display for Outcome {
         let p99 = self.p99.as_secs_f64() * 1000.0;
         let memory = self.memory >> 20;
         let effect = self.effect.as_deref().unwrap_or("FAILED");
-        write!(out, "{name:40} {p99:8.1} {failed_visits:6} {cached_pages:6} {memory:5} {cpu_percent:5.0}  {effect}")
+        write!(out, "{name:42} {p99:8.1} {failed_visits:6} {cached_pages:6} {memory:5} {cpu_percent:5.0}  {effect}")
     }
 }
 
-/// Set `SCRIMP_TEST_RESOURCE` to attack only the resources whose names contain it.
+/// Set `SCRIMP_TEST_RESOURCE` to attack only the resources whose names contain it. A `|` separates alternatives.
 #[test]
 #[ignore = "benchmark: attacks each shared resource for 4 s"]
 fn attack_on_any_shared_resource_spares_another_site() {
     support::require::sandbox();
-    let stage = Stage::start();
+    assert_each_row_is_attacked();
     let wanted = std::env::var("SCRIMP_TEST_RESOURCE").unwrap_or_default();
+    let is_wanted = |resource: &str| wanted.split('|').any(|part| resource.contains(part));
+
+    let first_outside = ROWS.iter().position(|(resource, ..)| *resource == FIRST_ROW_OUTSIDE_BUDGET).unwrap();
+    let (inside, outside) = ROWS.split_at(first_outside);
 
     let mut outcomes = Vec::new();
-    for (resource, roles, run) in ROWS.iter().filter(|(resource, ..)| resource.contains(&wanted)) {
-        outcomes.extend(roles.iter().map(|role| Outcome::measure(&stage, resource, *role, *run)));
+    for rows in [inside].into_iter().chain(outside.chunks(1)) {
+        let mut stage = None;
+        for (resource, as_backend, as_visitor) in rows.iter().filter(|(resource, ..)| is_wanted(resource)) {
+            let stage = stage.get_or_insert_with(Stage::start);
+            outcomes.push(Outcome::measure(stage, resource, Role::Backend, *as_backend));
+            outcomes.push(Outcome::measure(stage, resource, Role::Visitor, *as_visitor));
+        }
     }
     assert!(!outcomes.is_empty(), "no resource has {wanted:?} in its name");
 
@@ -162,7 +175,7 @@ fn attack_on_any_shared_resource_spares_another_site() {
         promise::at_most(&format!("growth of memory: {name}"), *memory as f64 / 1e6, memory_max as f64 / 1e6, "MB");
     }
 
-    println!("\n{:40} {:>8} {:>6} {:>6} {:>5} {:>5}  effect", "attack", "p99 ms", "failed", "cached", "MiB", "CPU %");
+    println!("\n{:42} {:>8} {:>6} {:>6} {:>5} {:>5}  effect", "attack", "p99 ms", "failed", "cached", "MiB", "CPU %");
     for outcome in &outcomes {
         println!("{outcome}");
     }

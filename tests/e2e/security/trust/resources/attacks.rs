@@ -1,16 +1,15 @@
-//! One attack for each shared resource. Each asserts that it has taken effect. If an ordinary visit does not need the
+//! Attacks with requests and datagrams. Each asserts that it has taken effect. If an ordinary visit does not need the
 //! resource, the attack also asserts that the shop still gets it.
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
 use rustls::ClientConnection;
-use scrimp_gossip::{Applicant, Bound, Invitation, JoinFailure};
 use socket2::SockRef;
 use support::crowd::UdpClients;
 use support::frames::{self, END_HEADERS, END_STREAM, HEADERS};
@@ -18,13 +17,12 @@ use support::site::app;
 use support::{PATIENCE, eventually, free_port, is_ended, ok, promise, tls};
 
 use super::stage::{
-    Attack, CACHE, CONNECTIONS, DESCRIPTORS, HTTP, HTTPS, PROXY, UDP, ask, connect, head, is_hit, new_address, request,
-    status,
+    ATTACKER, Attack, CACHE, CONNECTIONS, CUSTOMER, DESCRIPTORS, HTTP, HTTPS, Machine, PROXY, Role, UDP, ask, connect,
+    head, is_hit, new_address, request, status,
 };
-use crate::security::trust::offers::expanding_apps;
 
-/// The address of an attacker that has only one.
-const ATTACKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 66);
+/// The number of idle connections that a worker keeps to one application of a backend.
+const IDLE_MAX: usize = 32;
 const WRONG_PASSWORD: &str = "authorization: Basic YW5uOndyb25n\r\n";
 
 /// Asks for texts of 2 MB with gzip and with zstd, from the backend and from the cache.
@@ -169,56 +167,52 @@ pub(super) fn counters(attack: &Attack<'_>) -> String {
     format!("{counted} clients counted")
 }
 
-/// Opens connections that send `bytes`, and keeps the newest `count`, until the counter `metric` has grown by 100.
-/// Returns its growth.
-fn occupy(attack: &Attack<'_>, server: SocketAddr, bytes: &[u8], count: usize, metric: &str) -> u64 {
+/// Sends requests with `headers` that the backend never responds to, and keeps the newest `count` connections, until
+/// the balancer has evicted 100 for `reason`. Returns how many it has evicted.
+///
+/// Meanwhile one customer waits for four such requests to the shop, and must lose none.
+fn occupy(attack: &Attack<'_>, headers: &str, count: usize, reason: &str) -> u64 {
+    let hang = |source, site| {
+        let mut stream = connect(source, HTTP)?;
+        // Ignore an error: it means that the balancer has refused the connection.
+        let _ = stream.write_all(request("GET", site, "/hang", headers).repeat(2).as_bytes());
+        io::Result::Ok(stream)
+    };
+    let waiting = [(); 4].map(|()| hang(CUSTOMER, "shop").unwrap());
+
+    let shed = || attack.stage.metric(&format!("scrimp_shed_total{{reason={reason:?}}}"));
     let open = Mutex::new(VecDeque::new());
-    attack.repeat(1, 100, |_| {
-        let before = attack.stage.metric(metric);
+    let evicted = attack.repeat(1, 100, |_| {
+        let before = shed();
         let mut open = open.lock().unwrap();
 
         for _ in 0..100 {
-            let mut stream = connect(ATTACKER, server)?;
-            // Ignore an error: it means that the balancer has refused the connection.
-            let _ = stream.write_all(bytes);
-            open.push_back(stream);
+            open.push_back(hang(attack.source(), attack.site)?);
             if open.len() > count {
                 support::reset(open.pop_front().unwrap());
             }
         }
 
         thread::sleep(Duration::from_millis(50));
-        Ok(attack.stage.metric(metric) - before)
-    })
-}
-
-/// Opens more connections than the balancer allows, for requests that the backend never responds to.
-pub(super) fn connections(attack: &Attack<'_>) -> String {
-    let hang = request("GET", attack.site, "/hang", "");
-    let ended =
-        occupy(attack, HTTP, hang.as_bytes(), 2 * CONNECTIONS, r#"scrimp_shed_total{reason="connection-ended"}"#);
-    format!("{ended} connections evicted")
-}
-
-/// Makes the balancer keep 32 idle connections to each of many applications, until it closes some.
-pub(super) fn idle_connections(attack: &Attack<'_>) -> String {
-    const APPS: usize = DESCRIPTORS / 2 / 32 + 10;
-    let stage = attack.stage;
-    let servers: Vec<TcpListener> = (0..APPS).map(|_| TcpListener::bind((HTTP.ip(), free_port())).unwrap()).collect();
-
-    let offer = |(at, server): (usize, &TcpListener)| {
-        let keys = format!("domains = ['clear.evil.test']\npath = '/idle{at}'");
-        app(&format!("idle{at}"), "http", server.local_addr().unwrap().port(), HTTP.port(), &keys)
-    };
-    stage.offer(&servers.iter().enumerate().map(offer).collect::<String>());
-    stage.lb.wait_json("/v1/apps", "all applications are ready", |apps| {
-        (0..APPS).all(|at| support::node::ready(apps, &format!("idle{at}")) == 1)
+        Ok(shed() - before)
     });
-    stage.lb.wait_in_use();
+
+    assert!(!waiting.iter().any(is_ended), "the shop has lost a request");
+    evicted
+}
+
+/// Opens more connections than the balancer allows.
+pub(super) fn connections(attack: &Attack<'_>) -> String {
+    format!("{} connections evicted", occupy(attack, "", 2 * CONNECTIONS, "connection-ended"))
+}
+
+/// Makes the balancer keep idle connections to each of many applications, until it closes some.
+pub(super) fn idle_connections_of_many_apps(attack: &Attack<'_>) -> String {
+    let servers = offer_servers(attack, &attack.stage.evil, DESCRIPTORS / 2 / IDLE_MAX + 10);
 
     let mut idle = Vec::new();
     for (at, server) in servers.iter().enumerate() {
-        idle.extend(respond_in_parallel(server, &request("GET", attack.site, &format!("/idle{at}"), "")));
+        idle.extend(respond_in_parallel(server, &request("GET", attack.site, &format!("/idle{at}"), ""), IDLE_MAX));
     }
     attack.hold();
 
@@ -227,14 +221,44 @@ pub(super) fn idle_connections(attack: &Attack<'_>) -> String {
     format!("{closed} of {} connections closed", idle.len())
 }
 
-/// Sends `request` 32 times, and lets `server` respond only when all have arrived. Returns the server's connections.
-fn respond_in_parallel(server: &TcpListener, request: &str) -> Vec<TcpStream> {
+/// Makes the balancer open 100 connections to an application at once. It must keep only a few when they are idle.
+pub(super) fn idle_connections_of_one_app(attack: &Attack<'_>) -> String {
+    let servers = offer_servers(attack, &attack.stage.good, 1);
+
+    let closed = attack.repeat(1, 1, |_| {
+        let idle = respond_in_parallel(&servers[0], &request("GET", attack.site, "/idle0", ""), 100);
+        let kept = || idle.iter().filter(|stream| !is_ended(stream)).count();
+        eventually("the balancer closes the surplus", || kept() <= IDLE_MAX);
+        Ok((idle.len() - kept()) as u64)
+    });
+    format!("{closed} connections closed")
+}
+
+/// Lets `machine` offer `count` applications of the attacked site, at `/idle0` and so on. Returns their sockets.
+fn offer_servers(attack: &Attack<'_>, machine: &Machine, count: usize) -> Vec<TcpListener> {
+    let servers: Vec<TcpListener> = (0..count).map(|_| TcpListener::bind((HTTP.ip(), free_port())).unwrap()).collect();
+    let site = attack.site;
+
+    let offer = |(at, server): (usize, &TcpListener)| {
+        let keys = format!("domains = ['clear.{site}.test']\npath = '/idle{at}'");
+        app(&format!("{site}{at}"), "http", server.local_addr().unwrap().port(), HTTP.port(), &keys)
+    };
+    machine.offer(&servers.iter().enumerate().map(offer).collect::<String>());
+
+    attack.stage.lb.wait_json("/v1/apps", "all applications are ready", |apps| {
+        (0..count).all(|at| support::node::ready(apps, &format!("{site}{at}")) == 1)
+    });
+    servers
+}
+
+/// Sends `request` `count` times, and lets `server` respond only when all have arrived. Returns the server's connections.
+fn respond_in_parallel(server: &TcpListener, request: &str, count: usize) -> Vec<TcpStream> {
     let send = |_| {
         let mut client = connect(ATTACKER, HTTP).unwrap();
         client.write_all(request.as_bytes()).unwrap();
         client
     };
-    let clients: Vec<TcpStream> = (0..32).map(send).collect();
+    let clients: Vec<TcpStream> = (0..count).map(send).collect();
 
     // Skip the connections of health checks, which are not forwarded for the attacker.
     SockRef::from(server).set_read_timeout(Some(PATIENCE)).unwrap();
@@ -242,7 +266,7 @@ fn respond_in_parallel(server: &TcpListener, request: &str) -> Vec<TcpStream> {
         let mut head = [0; 1024];
         stream.read(&mut head).is_ok() && String::from_utf8_lossy(&head).contains(&ATTACKER.to_string())
     };
-    let requests: Vec<TcpStream> = server.incoming().map(Result::unwrap).filter(has_request).take(32).collect();
+    let requests: Vec<TcpStream> = server.incoming().map(Result::unwrap).filter(has_request).take(count).collect();
 
     for mut stream in &requests {
         stream.write_all(&ok("")).unwrap();
@@ -255,25 +279,25 @@ fn respond_in_parallel(server: &TcpListener, request: &str) -> Vec<TcpStream> {
 
 /// Makes the balancer hold large heads: one for a retry, and the start of the next.
 pub(super) fn memory(attack: &Attack<'_>) -> String {
-    let hang = request("GET", attack.site, "/hang", &format!("cookie: {}\r\n", "x".repeat(31_000))).repeat(2);
-    let evicted = occupy(attack, HTTP, hang.as_bytes(), CONNECTIONS * 9 / 10, r#"scrimp_shed_total{reason="memory"}"#);
-    format!("{evicted} connections evicted")
+    let cookie = format!("cookie: {}\r\n", "x".repeat(31_000));
+    format!("{} connections evicted", occupy(attack, &cookie, CONNECTIONS * 9 / 10, "memory"))
 }
 
-/// Begins uploads of twice the size of all temporary files, and does not finish them.
+/// Sends uploads of four times the size of all temporary files. Half of them are never finished, and the backend never
+/// responds to the others. Each is smaller than the upload with which the shop must succeed meanwhile.
 pub(super) fn temporary_files(attack: &Attack<'_>) -> String {
-    let upload = |site, length: usize| {
-        request("POST", site, "/", &format!("content-length: {length}\r\n")) + &"x".repeat(length)
+    let upload = |site, path, length: usize| {
+        request("POST", site, path, &format!("content-length: {length}\r\n")) + &"x".repeat(length)
     };
-    let large = upload(attack.site, 1 << 20);
-    let unfinished = &large.as_bytes()[..large.len() - 1];
+    let small = upload(attack.site, "/hang", 256 << 10);
 
     let refused = attack.repeat(1, 8, |_| {
-        let send = |_| {
-            let mut stream = connect(ATTACKER, HTTP)?;
-            stream.write_all(unfinished).map(|()| stream)
+        let send = |number: usize| {
+            let mut stream = connect(attack.source(), HTTP)?;
+            stream.write_all(&small.as_bytes()[..small.len() - number % 2]).map(|()| stream)
         };
-        let streams: Vec<TcpStream> = (0..16).map(send).collect::<io::Result<_>>()?;
+        // Ignore an error: it means that the balancer has refused the upload.
+        let streams: Vec<TcpStream> = (0..128).flat_map(send).collect();
 
         let is_refused = |stream: &&TcpStream| {
             let mut start = [0; 12];
@@ -283,7 +307,7 @@ pub(super) fn temporary_files(attack: &Attack<'_>) -> String {
         let refused = || streams.iter().filter(is_refused).count();
         eventually("the files are full", || refused() > 0);
 
-        assert_eq!(status(&ask(new_address(), &upload("shop", 1 << 20)).unwrap()), 200);
+        assert_eq!(status(&ask(new_address(), &upload("shop", "/", 1 << 20)).unwrap()), 200);
         thread::sleep(Duration::from_millis(100));
         Ok(refused() as u64)
     });
@@ -298,12 +322,12 @@ pub(super) fn reports(attack: &Attack<'_>) -> String {
     let marked_path = format!("/before-{}/fail", attack.site);
     assert_eq!(fail("shop", &marked_path).unwrap(), 502);
 
-    if attack.site == "evil" {
+    if matches!(attack.role, Role::Backend) {
         let down = |at| {
             let keys = format!("domains = ['clear.evil.test']\npath = '/down{at}'");
             app(&format!("down{at}"), "http", free_port(), HTTP.port(), &keys)
         };
-        stage.offer(&(0..200).map(down).collect::<String>());
+        stage.evil.offer(&(0..200).map(down).collect::<String>());
     }
     let failed = attack.repeat(8, 300, |_| Ok((fail(attack.site, "/fail")? == 502).into()));
 
@@ -313,7 +337,7 @@ pub(super) fn reports(attack: &Attack<'_>) -> String {
 
 /// Sends datagrams from many more addresses than there are flows. A known client must still get replies.
 pub(super) fn udp_flows(attack: &Attack<'_>) -> String {
-    let known = UdpSocket::bind("127.0.0.7:0").unwrap();
+    let known = UdpSocket::bind((CUSTOMER, 0)).unwrap();
     known.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
     let query = || eventually("a reply", || known.send_to(b"?", UDP).and_then(|_| known.recv(&mut [0])).is_ok());
     query();
@@ -331,134 +355,4 @@ pub(super) fn udp_flows(attack: &Attack<'_>) -> String {
 
     let (dropped, _) = attack.alongside(|| attack.repeat(1, 1000, flood), query);
     format!("{dropped} datagrams found no flow")
-}
-
-/// Opens silent connections to the port of the gossip and the tunnel.
-pub(super) fn gossip_port(attack: &Attack<'_>) -> String {
-    let flood =
-        || occupy(attack, attack.stage.lb.gossip_address(), b"", 500, "scrimp_gossip_connections_refused_total");
-    let (closed, _) = attack.alongside(flood, || drop(open_database(attack.stage.shop_database).unwrap()));
-    format!("{closed} connections closed")
-}
-
-/// Claims 200 ports.
-pub(super) fn listen_ports(attack: &Attack<'_>) -> String {
-    let stage = attack.stage;
-    let claim = |port| app(&format!("a{port}"), "http", stage.origin_port, port, "domains = ['evil.test']");
-    stage.offer(&(2000..2200).map(claim).collect::<String>());
-
-    stage.lb.wait_problem(&["of evil", "lb.allow does not list port"]);
-    attack.hold();
-    assert!((2000..2200).all(|port| TcpStream::connect((HTTP.ip(), port)).is_err()));
-    "200 ports refused".to_owned()
-}
-
-/// Offers rules that expand far beyond the key's budget, and changes them again and again.
-pub(super) fn routes(attack: &Attack<'_>) -> String {
-    let stage = attack.stage;
-    let apps = expanding_apps(stage.origin_port, HTTP.port()).replace("evil.example", "large.evil.test");
-    // Leave out the last application, because a backend may have only 1,024 routes.
-    let (apps, _) = apps.rsplit_once("[[app]]").unwrap();
-    stage.offer(apps);
-    stage.lb.wait_problem(&["of evil is not served", "MiB on the balancer"]);
-
-    let offers = attack.repeat(1, 3, |_| {
-        stage.offer(&apps.replace("r = \"1\"", &format!("r = \"{}\"", new_address())));
-        Ok(1)
-    });
-    format!("{offers} offers above the budget")
-}
-
-/// Offers more names that need a certificate than the CA would issue.
-pub(super) fn certificates(attack: &Attack<'_>) -> String {
-    let stage = attack.stage;
-    let names: Vec<String> = (0..600).map(|number| format!("n{number}.evil.test")).collect();
-    stage.offer(&app("names", "http", stage.origin_port, HTTP.port(), &format!("domains = {names:?}")));
-
-    let count = |state| stage.metric(&format!("scrimp_certificates{{state=\"{state}\"}}"));
-    eventually("the balancer wants the certificates", || count("waiting") + count("failed") >= 600);
-    attack.hold();
-    "600 certificates wanted".to_owned()
-}
-
-/// Connects to the database through the local port of a `[[use]]`, and waits for an echo.
-fn open_database(port: u16) -> io::Result<TcpStream> {
-    let mut stream = connect(Ipv4Addr::LOCALHOST, (Ipv4Addr::LOCALHOST, port).into())?;
-    stream.write_all(b"?")?;
-    stream.read_exact(&mut [0]).map(|()| stream)
-}
-
-/// Opens connections to the database until one is refused.
-pub(super) fn internal_connections(attack: &Attack<'_>) -> String {
-    let stage = attack.stage;
-    let open: Vec<TcpStream> = (0..600).map_while(|_| open_database(stage.evil_database).ok()).collect();
-    assert_eq!(open.len(), 512);
-
-    open_database(stage.shop_database).unwrap();
-    attack.hold();
-    "512 connections, and the next one refused".to_owned()
-}
-
-fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
-}
-
-/// Takes keys with a stolen reusable invitation, until the balancer refuses. Another machine must still get one.
-pub(super) fn invitations(attack: &Attack<'_>) -> String {
-    let lb = &attack.stage.lb;
-    let invite = |flags: &str| -> Invitation {
-        let (_, output) = lb.command(&format!("invite {flags}"));
-        output.split_whitespace().find(|word| word.starts_with("scrimp1-")).expect(&output).parse().unwrap()
-    };
-    let addresses = [lb.gossip_address()];
-    let join = |invitation: &Invitation| {
-        let applicant = Applicant::Backend(format!("m{}", u32::from(new_address())).parse().unwrap());
-        runtime().block_on(scrimp_gossip::redeem(invitation, &applicant, &addresses))
-    };
-
-    let stolen = invite("--reusable stolen --domain evil.test");
-    eventually("the invitation works", || join(&stolen).is_ok());
-    let refused = attack.repeat(4, 10, |_| {
-        let failures = join(&stolen).err().unwrap_or_default();
-        Ok(matches!(failures[..], [(_, JoinFailure::Refused(_))]).into())
-    });
-
-    assert!(join(&invite("--domain shop.test")).is_ok());
-    format!("{refused} joins refused")
-}
-
-/// Joins the cluster 64 times with one key.
-pub(super) fn members(attack: &Attack<'_>) -> String {
-    let stage = attack.stage;
-    let credentials = stage.cluster.invited("clone", &["evil.test"]);
-    let cluster = stage.lb.json("/v1/status")["cluster"].as_str().unwrap().parse().unwrap();
-    let config = scrimp_gossip::Config {
-        cluster,
-        keys: Vec::new(),
-        invited: Some(credentials),
-        name: "clone".parse().unwrap(),
-        role: scrimp_model::member::Role::Backend,
-        bind: (Ipv4Addr::LOCALHOST, 0).into(),
-        is_auto: false,
-    };
-
-    let count_joins = || stage.lb.log().matches("backend clone (").count();
-    runtime().block_on(async {
-        let mut clones = Vec::new();
-        for _ in 0..64 {
-            let bound = Bound::bind(config.clone()).unwrap();
-            let address = bound.address();
-            let clone = bound.start(address, Arc::default()).unwrap();
-            clone.set_seeds(vec![stage.lb.gossip_address()]).await;
-            clones.push(clone);
-            tokio::time::sleep(Duration::from_millis(60)).await;
-        }
-
-        // Read the log instead of the roster. The clones replace each other so fast that none need be listed as alive.
-        support::eventually_async("the balancer has replaced clones", async || count_joins() > 4).await;
-    });
-
-    let alive = stage.lb.alive();
-    assert!(["good", "services"].iter().all(|name| alive.iter().any(|other| other == name)), "{alive:?}");
-    format!("{} joins of clones logged", count_joins())
 }

@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use std::{fmt, fs, thread};
 
+use scrimp_model::name::ClusterName;
 use support::node::{Cluster, Node};
+use support::pebble::Pebble;
 use support::site::app;
 use support::tls::{self, Authority};
 use support::{Origin, PATIENCE, Wire, connect_from, eventually, free_port, ok};
@@ -29,10 +31,15 @@ pub(super) const UDP: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr
 /// A trusted proxy.
 pub(super) const PROXY: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
 
+/// The address of an attacker that has only one.
+pub(super) const ATTACKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 66);
+/// The address of the shop's visitor.
+pub(super) const CUSTOMER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 7);
+
 /// The length of an attack, unless it needs longer to take effect.
 const LENGTH: Duration = Duration::from_secs(4);
 /// The time in which an attack must take effect. A debug build on a busy machine needs much of it.
-const LENGTH_MAX: Duration = Duration::from_secs(120);
+pub(super) const LENGTH_MAX: Duration = Duration::from_secs(120);
 /// The number of rounds after which an attacking client stops.
 const ROUNDS_MAX: usize = 100_000;
 
@@ -51,11 +58,35 @@ impl fmt::Display for Role {
     }
 }
 
+/// A backend whose key allows only the domains of its sites, and the use of the database.
+pub(super) struct Machine {
+    node: Node,
+    usual_config: String,
+}
+
+impl Machine {
+    fn start(cluster: &Cluster, name: &str, sites: &[&str], config: String) -> Self {
+        let domains: String =
+            sites.iter().map(|site| format!("--domain {site}.test --domain *.{site}.test ")).collect();
+        let key = cluster.key_with(name, &format!("{domains}--use db"));
+        Self { node: cluster.start("backend", name, &config, &["--key", &key]), usual_config: config }
+    }
+
+    /// Offers the applications in the TOML `apps`, in addition to the machine's sites.
+    pub(super) fn offer(&self, apps: &str) {
+        let config = format!("{}{apps}", self.usual_config);
+        if fs::read_to_string(&self.node.config).unwrap() != config {
+            fs::write(&self.node.config, config).unwrap();
+            self.node.expect("reload", 0, &[]);
+        }
+    }
+}
+
 pub(super) struct Stage {
     pub(super) lb: Node,
-    pub(super) evil: Node,
-    /// The usual configuration of `evil`.
-    evil_config: String,
+    /// The backend of the shop and the blog.
+    pub(super) good: Machine,
+    pub(super) evil: Machine,
     /// The port of the application behind `evil.test` and `blog.test`.
     pub(super) origin_port: u16,
     /// The local ports at which the machines of the shop and of the attacker reach the database.
@@ -63,7 +94,7 @@ pub(super) struct Stage {
     pub(super) evil_database: u16,
     /// The balancer's resident memory before the first attack, in KiB.
     idle_kib: u64,
-    _parts: ([Node; 2], [Origin; 4], Authority),
+    _parts: (Node, [Origin; 4], Authority, Pebble),
     pub(super) cluster: Cluster,
 }
 
@@ -71,8 +102,11 @@ impl Stage {
     pub(super) fn start() -> Self {
         let mut cluster = Cluster::new();
         cluster.under = vec!["prlimit".to_owned(), format!("--nofile={DESCRIPTORS}")];
+        let pebble = in_background(|| Pebble::start(Ipv4Addr::LOCALHOST, &[]));
+        cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
+
         let authority = Authority::new();
-        let lb = cluster.balancer_at(HTTP.ip(), "lb", &balancer_config(&cluster, &authority), &[]);
+        let lb = cluster.balancer_at(HTTP.ip(), "lb", &balancer_config(&cluster, &authority, &pebble), &[]);
 
         let text = words();
         let shop = Origin::start({
@@ -95,11 +129,11 @@ impl Stage {
 
         let shop_database = free_port();
         let sites = site(&cluster, "shop", &shop, 4) + &site(&cluster, "blog", &attacked, 11);
-        let good = start_invited(&cluster, "good", &["shop", "blog"], &(sites + &use_database(shop_database)));
+        let good = Machine::start(&cluster, "good", &["shop", "blog"], sites + &use_database(shop_database));
 
         let evil_database = free_port();
         let evil_config = site(&cluster, "evil", &attacked, 11) + &use_database(evil_database);
-        let evil = start_invited(&cluster, "evil", &["evil"], &evil_config);
+        let evil = Machine::start(&cluster, "evil", &["evil"], evil_config);
 
         for app in ["sso", "echo", "db", "shop", "blog", "evil"] {
             lb.wait_ready_backends(app, 1);
@@ -108,35 +142,28 @@ impl Stage {
             idle_kib: lb.resident_kib(),
             origin_port: attacked.port(),
             lb,
+            good,
             evil,
-            evil_config,
             shop_database,
             evil_database,
-            _parts: ([services, good], [shop, attacked, database, login], authority),
+            _parts: (services, [shop, attacked, database, login], authority, pebble),
             cluster,
         }
     }
 
     /// Waits until the last attack is over, fills the shop's cache, and resets the peak of the balancer's memory.
     pub(super) fn prepare(&self) {
-        if fs::read_to_string(&self.evil.config).unwrap() != self.evil_config {
-            self.offer("");
-        }
+        self.good.offer("");
+        self.evil.offer("");
         eventually("all connections have closed", || self.metric("scrimp_connections_open") == 0);
         eventually("the shop's pages are cached", || self.cached_pages() == CACHED_PAGES);
         fs::write(format!("/proc/{}/clear_refs", self.lb.child.id()), "5").unwrap();
     }
 
-    /// Makes the attacker's backend offer the applications in the TOML `apps`, in addition to its site.
-    pub(super) fn offer(&self, apps: &str) {
-        fs::write(&self.evil.config, format!("{}{apps}", self.evil_config)).unwrap();
-        self.evil.expect("reload", 0, &[]);
-    }
-
     /// Gets a page of the shop from its backend, on a new TLS connection. Returns whether that has succeeded.
     pub(super) fn visit(&self) -> bool {
         let page = || {
-            let mut stream = tls::handshake(connect([127, 0, 0, 7], HTTPS)?, &tls::any_client(), Some("shop.test"))?;
+            let mut stream = tls::handshake(connect(CUSTOMER, HTTPS)?, &tls::any_client(), Some("shop.test"))?;
             tls::get(&mut stream, "shop.test", "/")
         };
         page().inspect_err(|error| println!("a visit has failed: {error}")).is_ok_and(|(_, body)| body == "welcome")
@@ -159,6 +186,10 @@ impl Stage {
         1024 * peak_kib.saturating_sub(self.idle_kib)
     }
 
+    pub(super) fn cluster_name(&self) -> ClusterName {
+        self.lb.json("/v1/status")["cluster"].as_str().unwrap().parse().unwrap()
+    }
+
     /// Returns a metric of the balancer, or 0 if it has none with that name yet.
     pub(super) fn metric(&self, name: &str) -> u64 {
         self.lb.metric(name).unwrap_or_default() as u64
@@ -168,6 +199,7 @@ impl Stage {
 /// One attack in progress.
 pub(super) struct Attack<'a> {
     pub(super) stage: &'a Stage,
+    pub(super) role: Role,
     /// The attacked site. It has HTTPS at `SITE.test`, and HTTP at `clear.SITE.test`.
     pub(super) site: &'static str,
     began: Instant,
@@ -176,7 +208,16 @@ pub(super) struct Attack<'a> {
 impl<'a> Attack<'a> {
     pub(super) fn new(stage: &'a Stage, role: Role) -> Self {
         let site = if matches!(role, Role::Backend) { "evil" } else { "blog" };
-        Self { stage, site, began: Instant::now() }
+        Self { stage, role, site, began: Instant::now() }
+    }
+
+    /// Returns the address for the attacker's next connection. The site of a backend has any number of visitors, each
+    /// of whom uses little. A visitor has one address, and uses much.
+    pub(super) fn source(&self) -> Ipv4Addr {
+        match self.role {
+            Role::Backend => new_address(),
+            Role::Visitor => ATTACKER,
+        }
     }
 
     /// Lets each of `clients` threads call `round` again and again, with its number. A round returns how much it has
@@ -283,14 +324,16 @@ pub(super) fn is_hit(responses: &[u8]) -> bool {
     head(responses).contains("cache-status: scrimp; hit")
 }
 
-/// Returns the balancer's settings. No timeout ends an attack, and no domain resolves, so the CA is never contacted.
-fn balancer_config(cluster: &Cluster, authority: &Authority) -> String {
+/// Returns the balancer's settings. No timeout ends an attack. The CA gets orders only for the names that an attack
+/// writes to `/etc/hosts`, because no other domain resolves.
+fn balancer_config(cluster: &Cluster, authority: &Authority, pebble: &Pebble) -> String {
     let certificate = tls::setting(&authority.site("sites", &["shop.test", "blog.test", "evil.test"]).files);
     let directory = cluster.path("");
+    let acme = pebble.directory();
 
     format!(
         "workers = 1\ntrusted-proxies = ['{PROXY}/32']\n{certificate}\
-         [lb.https]\nmode = 'on'\nauthority = 'https://127.0.0.1:1/'\n\
+         [lb.https]\nmode = 'on'\nauthority = '{acme}'\n\
          [lb.timeouts]\nfirst-byte = '5m'\nheader = '5m'\nbody-progress = '5m'\nresponse = '5m'\n\
          [lb.temporary-files]\ndirectory = {directory:?}\nmax-size = '8MiB'\n\
          [lb.limits]\nmemory = {BUDGET}\ncache = {CACHE}\nconnections = {CONNECTIONS}\nudp-flows = {CONNECTIONS}\n"
@@ -313,12 +356,6 @@ fn site(cluster: &Cluster, name: &str, origin: &Origin, cost: u8) -> String {
 
 fn use_database(port: u16) -> String {
     format!("[[use]]\napp = 'db'\nport = {port}\n")
-}
-
-/// Starts a backend whose key allows only the domains of `sites`, and the use of the database.
-fn start_invited(cluster: &Cluster, name: &str, sites: &[&str], config: &str) -> Node {
-    let domains: String = sites.iter().map(|site| format!("--domain {site}.test --domain *.{site}.test ")).collect();
-    cluster.start("backend", name, config, &["--key", &cluster.key_with(name, &format!("{domains}--use db"))])
 }
 
 /// Serves one connection of the balancer. The last segment of a path selects the response, which repeats `text`.
