@@ -39,7 +39,7 @@ pub struct Skipped {
 pub struct SavedApp {
     /// The site that had the application.
     pub site: SiteName,
-    /// The application, without its settings. Its port is a placeholder.
+    /// The application, without its settings and marked as held. Its port is a placeholder.
     pub app: App,
 }
 
@@ -196,6 +196,7 @@ fn from_line(line: &str) -> Option<SavedApp> {
     let mut app = App::new(name.parse().ok()?, protocol.parse().ok()?, SOCKET_PORT, listen.parse().ok()?);
     app.domains = split(domains)?;
     app.paths = split(paths)?;
+    app.settings_mut().is_held = true;
     Some(SavedApp { site: site.parse().ok()?, app })
 }
 

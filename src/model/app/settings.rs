@@ -144,6 +144,10 @@ pub struct AppSettings {
     /// finds that out; it is not a key of the configuration.
     #[serde(skip)]
     pub is_local_only: bool,
+    /// Whether the application belongs to a site that its node has skipped. The offer then only holds the routes, and
+    /// its other settings are placeholders. The node sets this at runtime; it cannot be configured.
+    #[serde(skip)]
+    pub is_held: bool,
     /// The first required field of a received offer that this version does not understand. Balancers reject the
     /// application if there is one.
     #[serde(skip)]
@@ -190,6 +194,7 @@ impl AppSettings {
             standby_term,
             primary_term,
             is_local_only,
+            is_held,
             unknown: _,
             ignored: _,
         } = self;
@@ -234,6 +239,7 @@ impl AppSettings {
             Field::optional(44, "cache-ignore", cache_ignore, HTTP).not_for_templates(),
             Field::optional(45, "standby", standby_term, &[Tcp]).not_for_templates(),
             Field::optional(46, "primary", primary_term, &[Tcp]).not_for_templates(),
+            Field::optional(47, "held", is_held, &Protocol::ALL).not_for_templates(),
         ];
 
         fields.extend(root.fields().into_iter().filter(|field| !field.is_only_in_rules));
@@ -301,6 +307,7 @@ impl AppSettings {
             standby_term: None,
             primary_term: None,
             is_local_only: false,
+            is_held: false,
             unknown: None,
             ignored: Vec::new(),
         }

@@ -48,6 +48,9 @@ pub(super) type Claims = BTreeMap<AppName, Claim>;
 pub(super) struct Claim {
     /// The settings of all backends that claim the route for this application, whatever their state.
     pub(super) offered: Vec<Arc<AppSettings>>,
+    /// The placeholder settings of a node that only holds the route, if there is one: see [`AppSettings::is_held`].
+    /// They are not among `offered`.
+    pub(super) held: Option<Arc<AppSettings>>,
     /// The backends whose application is ready.
     pub(super) ready: Vec<ReadyBackend>,
     /// The backends that drain, but may still serve if no healthy or busy one is ready.
@@ -110,6 +113,11 @@ impl Claim {
     /// Whether the user has drained every backend that claims the route for this application. The standbys of a
     /// database need no drain, unless there is nothing else.
     fn is_drained(&self) -> bool {
+        // A skipped site is an outage, even if all other machines are drained.
+        if self.held.is_some() {
+            return false;
+        }
+
         let has_drain = self.offered.iter().any(|settings| settings.stays_drained);
         self.offered.iter().all(|settings| settings.stays_drained || (has_drain && settings.standby_term.is_some()))
     }
@@ -192,6 +200,8 @@ pub(super) struct RouteBuilder<'a> {
     /// All pairs of an application and a node that claims a route for it, even if the application is not ready on that
     /// node.
     claimants: HashSet<(AppName, NodeName)>,
+    /// The results of [`Self::fits_budget`], by node.
+    budget_checks: HashMap<Option<&'a NodeName>, bool>,
     /// The ports that the balancer needs for HTTP, even if no application uses them. A TCP route on such a port is
     /// dropped as soon as no member offers it.
     pub(super) http_ports: Vec<Port>,
@@ -235,6 +245,7 @@ impl<'a> RouteBuilder<'a> {
             pools: HashMap::new(),
             tables: HashMap::new(),
             claimants,
+            budget_checks: HashMap::new(),
             http_ports: Vec::new(),
             routes: Vec::new(),
             refused: Vec::new(),
@@ -432,7 +443,13 @@ impl<'a> RouteBuilder<'a> {
 
         let (listen, transport, domain, path) = key;
         let is_limited = !claim.has_unlimited;
-        let rules = if transport == Transport::Http { self.rules(&owner, &path, &claim) } else { None };
+        let rules = if claim.offered.is_empty() {
+            self.restore_settings(&mut claim, history)
+        } else if transport == Transport::Http {
+            self.rules(&owner, &path, &claim)
+        } else {
+            None
+        };
         let pool = self.pool(owner, claim, rules, last.map(|last| &last.pool));
         self.routes.push(Route {
             listen,
@@ -447,6 +464,28 @@ impl<'a> RouteBuilder<'a> {
             former,
             https: AutoHttps::None,
         });
+    }
+
+    /// Gives a `claim` whose nodes only hold the route the settings that this route had `last`, and returns its last
+    /// rules. So its allowlist and its cache stay, as they do while its machines are down.
+    fn restore_settings(&mut self, claim: &mut Claim, last: Option<&'a Route>) -> Option<Arc<RuleTable>> {
+        let Some(last) = last.filter(|last| self.fits_budget(last.nodes.first())) else {
+            claim.offered.extend(claim.held.clone());
+            return None;
+        };
+
+        claim.offered.push(Arc::clone(&last.pool.settings));
+        last.pool.rules.clone()
+    }
+
+    /// Whether the known routes of `node` fit into its memory budget. Without this limit, a node could use ever more
+    /// memory by offering one route with large rules after the other, and holding the earlier ones.
+    fn fits_budget(&mut self, node: Option<&'a NodeName>) -> bool {
+        *self.budget_checks.entry(node).or_insert_with(|| {
+            let routes: Vec<&Route> =
+                self.known.values().copied().filter(|route| route.nodes.first() == node).collect();
+            self.inputs.settings.prices().allows(&routes)
+        })
     }
 
     /// Returns since when a route has been in maintenance, which means that the user has drained all backends in

@@ -390,9 +390,16 @@ impl OfferReader<'_> {
 
         let join = |claim: &mut Claim| {
             claim.has_unlimited |= !member.is_limited();
-            claim.offered.push(Arc::clone(settings));
             claim.first_domain = claim.first_domain.iter().chain(first_domain).min().cloned();
             claim.key = Some(claim.key.map_or(key, |other| other.min(key)));
+
+            // Keep the placeholder settings of a skipped site out of the merge. They would change who may reach the
+            // application on the other machines, and how its pages are cached.
+            if app.settings.is_held {
+                claim.held = Some(Arc::clone(settings));
+            } else {
+                claim.offered.push(Arc::clone(settings));
+            }
 
             if health.reason.health() != BackendHealth::Down {
                 claim.nodes.push(member.id);

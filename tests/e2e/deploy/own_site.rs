@@ -319,6 +319,34 @@ fn broken_site_stops_no_other_and_opens_nothing() {
 
 #[test]
 #[ignore = "needs namespaces"]
+fn skipped_site_changes_no_setting_of_its_routes() {
+    let origin = Origin::named("shop");
+    let port = origin.port();
+    let mut machine = Machine::new("");
+    let at = machine.cluster.listen();
+    let shared = format!("[[app]]\nname = 'raw'\nprotocol = 'tcp'\nport = {port}\nlisten = {}\n{CLOSED}", at.port());
+    machine.write("sites.d/shop.toml", &(shared.clone() + &app("shop", port, CLOSED)));
+    machine.write("sites.d/blog.toml", &app("blog", port, ""));
+
+    let lb = machine.cluster.balancer("lb", "");
+    let _healthy = machine.cluster.start("backend", "healthy", &shared, &[]);
+    let mut web = machine.start("backend", "web");
+    lb.wait_ready_backends("raw", 2);
+    lb.wait_ready_backends("shop", 1);
+
+    web.end();
+    lb.wait_ready_backends("blog", 0);
+    machine.edit("sites.d/shop.toml", |text| text + "unknown = 1\n");
+    let _web = machine.start("backend", "web");
+    lb.wait_ready_backends("blog", 1);
+
+    // The default of `clients` would admit this test to both applications.
+    assert_eq!(http_get(at, "raw.test", "/"), None);
+    assert_eq!(status(SocketAddr::from(([127, 0, 0, 1], 80)), "shop"), 403);
+}
+
+#[test]
+#[ignore = "needs namespaces"]
 fn balancer_starts_without_a_broken_site() {
     let origin = Origin::named("other");
     let mut machine = Machine::new(&app("main", origin.port(), ""));
