@@ -11,6 +11,8 @@
 //!    balancer uses a standby, even one that has missed the move. A later term ends a standby: see [`next_standby`].
 //! 6. The primary saves its term too. A balancer that is not using its own primary, and sees a later term in another
 //!    machine's offer, has missed a move. It uses neither machine until it learns that term, or until a command.
+//! 7. A command raises the term to the Unix time, as in a hybrid logical clock. So the last command wins, even if its
+//!    balancer has missed earlier moves or lost its state.
 //!
 //! There is no quorum, so balancers that cannot reach each other can choose differently. `primary/model_check.rs`
 //! explores these rules, and `deploy/docs/guides/database.md` lists the histories that are unsafe.
@@ -42,6 +44,9 @@ const DATABASES_MAX: usize = 1024;
 /// The highest plausible term in 1970. The limit grows by one each second: see [`Elections::read_at`].
 const TERM_MAX_AT_EPOCH: u64 = 1 << 32;
 
+/// How many seconds a term in a machine's offer may be ahead of this balancer's clock, and still raise its term.
+const CLOCK_SKEW_MAX: u64 = 60;
+
 /// The offer of an internal application by one node.
 #[derive(Debug, Clone)]
 pub(super) struct Candidate {
@@ -68,9 +73,14 @@ impl Candidate {
         self.app.settings.standby_term.is_some()
     }
 
-    /// Whether the machine is a standby, and no `scrimp undrain` asks to change that.
+    /// Whether `scrimp undrain NAME` runs on the machine, and asks to make it the primary.
+    fn has_command(&self) -> bool {
+        self.app.settings.promotion != Promotion::None
+    }
+
+    /// Whether the machine is a standby, and no command asks to change that.
     fn stays_standby(&self) -> bool {
-        self.is_standby() && self.app.settings.promotion == Promotion::None
+        self.is_standby() && !self.has_command()
     }
 
     /// Whether the offer has a health check that reports if its machine is the primary.
@@ -94,8 +104,11 @@ impl Candidate {
 /// One balancer's state in the election of one database's primary.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Election {
-    /// Counts the changes of the primary. When balancers disagree, the later term wins.
+    /// Orders the choices of a primary. When balancers disagree, the later term wins.
     term: u64,
+    /// The latest term in which another machine claims to have been the primary. While this is later than `term`, no
+    /// machine gets connections.
+    claimed_term: u64,
     primary: Option<NodeName>,
     /// The machine that this balancer wants as the primary.
     vote: Option<NodeName>,
@@ -110,6 +123,9 @@ struct Election {
     is_shared: bool,
     /// Whether this process has seen all running balancers in this term. This is neither saved nor sent.
     is_confirmed: bool,
+    /// Whether this process has raised the term for the command that now runs on the primary. This is neither saved nor
+    /// sent.
+    has_applied_command: bool,
 }
 
 impl Election {
@@ -128,30 +144,72 @@ impl Election {
         }
 
         // A balancer that has just started may have missed a move, so it waits for a second balancer if there was one.
-        // A term stays confirmed when another balancer starts, because that one does the waiting.
         let may_meet_peer = self.is_shared && peers.is_empty() && votes.is_incomplete;
         let has_heard_all = votes.is_upgrade || !(votes.has_unheard_peer || may_meet_peer);
+        if has_heard_all && self.vote == self.primary {
+            self.raise_term(offers, votes.unix_time);
+        }
+
+        // A term stays confirmed when another balancer starts, because that one does the waiting.
         self.is_confirmed |= has_heard_all && peers.iter().all(|peer| peer.term == self.term);
     }
 
-    /// Drops the primary if another machine was the primary in a later term.
+    /// Records a later term in which another machine claims to have been the primary.
     ///
-    /// The balancer does not adopt that term, because terms start again when all balancers lose their state. And it
-    /// keeps a primary that is in use, so that no second machine can stop a running database.
+    /// The claim may be forged. So it only suspends the primary, and gives the other machine no right to take over. It
+    /// is ignored while the primary is in use, so that no second machine can stop a running database.
     fn notice_missed_move(&mut self, offers: &[Candidate], votes: &Votes) {
         let is_starting = votes.is_incomplete && !votes.is_upgrade;
         let serves = |offer: &Candidate| !offer.is_down() && !offer.is_standby() && !offer.is_drained();
         let is_in_use = self.is_confirmed && self.offers_of_primary(offers).into_iter().any(serves) && !is_starting;
-        if self.primary.is_none() || is_in_use {
+        if self.primary.is_none() || is_in_use || self.has_applied_command {
             return;
         }
 
         let rivals = offers.iter().filter(|offer| !self.is_primary(offer) && !offer.is_down());
-        let terms = rivals.filter_map(|offer| offer.app.settings.primary_term);
-        let Some(later) = terms.filter(|term| *term > self.term && *term <= TERM_MAX_AT_EPOCH).max() else { return };
+        let claims = rivals.filter_map(|offer| offer.app.settings.primary_term);
+        let Some(claim) = claims.filter(|claim| *claim > self.term).max() else { return };
 
-        // Stay one term behind. A balancer that knows the move then wins, and a command begins a term that is as late.
-        *self = Self { term: later - 1, is_contested: true, is_shared: self.is_shared, ..Self::default() };
+        // The next term will be as late as the claim. Limit it, so that a forged one cannot push the terms ahead of the
+        // clock.
+        let claim_max = votes.unix_time.max(self.term.saturating_add(1));
+        self.claimed_term = self.claimed_term.max(claim.min(claim_max));
+    }
+
+    /// Whether another machine claims a term that this balancer has not learned.
+    fn has_missed_move(&self) -> bool {
+        self.claimed_term > self.term
+    }
+
+    /// Raises the term of the current primary, so that no earlier choice can overrule it. `now` is the Unix time in
+    /// seconds.
+    fn raise_term(&mut self, offers: &[Candidate], now: u64) {
+        let offer = self.offers_of_primary(offers).into_iter().find(|offer| !offer.is_down());
+        let mut term = self.term;
+
+        // A balancer that has lost its state continues with the term that the primary has saved.
+        let saved = offer.and_then(|offer| offer.app.settings.primary_term);
+        if let Some(saved) = saved
+            && saved <= now.saturating_add(CLOCK_SKEW_MAX)
+        {
+            term = term.max(saved);
+        }
+
+        let has_command = offer.is_some_and(Candidate::has_command);
+        if has_command && !self.has_applied_command {
+            term = self.next_term().max(term).max(now);
+        }
+        self.has_applied_command = has_command;
+
+        if term > self.term {
+            self.term = term;
+            self.is_confirmed = false;
+        }
+    }
+
+    /// Returns the lowest term that follows the current one, and is not earlier than another machine's claim.
+    fn next_term(&self) -> u64 {
+        self.term.saturating_add(1).max(self.claimed_term)
     }
 
     /// Whether all running balancers have the term and the vote of this one.
@@ -162,7 +220,7 @@ impl Election {
     /// Starts the next term, in which the machine of this balancer's vote is the primary.
     fn begin_term(&mut self) {
         *self = Self {
-            term: self.term.saturating_add(1),
+            term: self.next_term(),
             primary: self.vote.clone(),
             vote: self.vote.clone(),
             is_shared: self.is_shared,
@@ -195,9 +253,11 @@ impl Election {
     /// Merges the state of another balancer, of a seed store, or of this balancer's previous process.
     fn learn(&mut self, other: &Self) {
         let is_shared = self.is_shared || other.is_shared;
+        let claimed_term = self.claimed_term.max(other.claimed_term);
 
         if other.term > self.term {
-            *self = Self { vote: other.primary.clone(), is_confirmed: false, ..other.clone() };
+            let has_applied_command = self.has_applied_command && other.primary == self.primary;
+            *self = Self { vote: other.primary.clone(), is_confirmed: false, has_applied_command, ..other.clone() };
         } else if other.term == self.term && other.primary != self.primary {
             // Two balancers have chosen without each other, so both machines may have new data.
             *self = Self { term: self.term, is_contested: true, ..Self::default() };
@@ -206,6 +266,7 @@ impl Election {
         }
 
         self.is_shared = is_shared;
+        self.claimed_term = claimed_term;
     }
 
     fn offers_of_primary<'a>(&self, offers: &'a [Candidate]) -> Vec<&'a Candidate> {
@@ -250,16 +311,15 @@ impl Election {
             return false;
         }
 
-        let promotion = offer.app.settings.promotion;
         if self.primary.is_none() {
-            return !self.is_contested || promotion != Promotion::None || offer.has_check();
+            return !self.is_contested || offer.has_command() || offer.has_check();
         }
 
         let primary_offers = self.offers_of_primary(offers);
         let is_down = primary_offers.iter().all(|offer| offer.is_down());
-        let is_promoted = match promotion {
+        let is_promoted = match offer.app.settings.promotion {
             Promotion::None => false,
-            Promotion::Asked => self.is_released,
+            Promotion::Asked => self.is_released || (is_down && self.has_missed_move()),
             Promotion::Forced => self.is_released || is_down,
         };
 
@@ -339,13 +399,15 @@ pub struct Votes {
     pub is_incomplete: bool,
     /// Whether this process is taking over from a running one, which cannot have missed a move.
     pub is_upgrade: bool,
+    /// The time of this balancer's clock, in seconds since 1970.
+    pub unix_time: u64,
 }
 
 /// Which of the machines that offer a database gets its connections, and which ones wait.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Database {
-    /// The machine that the balancers have chosen, unless it has given the database up. The connections to all other
-    /// machines are closed.
+    /// The machine that the balancers have chosen, unless it has given the database up or may have been replaced. The
+    /// connections to all other machines are closed.
     pub primary: Option<NodeName>,
     /// Whether the primary gets new connections.
     pub is_open: bool,
@@ -375,9 +437,11 @@ impl Elections {
             let words: Vec<&str> = line.strip_suffix('\n')?.split(' ').collect();
             let ["primary", app, term, primary, vote, flags, ..] = words[..] else { return None };
             let has_flag = |name| flags.split(',').any(|flag| flag == name);
+            let claimed_term = flags.split(',').find_map(|flag| flag.strip_prefix("claimed=")?.parse().ok());
 
             let election = Election {
                 term: term.parse().ok()?,
+                claimed_term: claimed_term.unwrap_or(0),
                 primary: primary.parse().ok(),
                 vote: vote.parse().ok(),
                 has_check: has_flag("checked"),
@@ -385,6 +449,7 @@ impl Elections {
                 is_contested: has_flag("contested"),
                 is_shared: has_flag("shared"),
                 is_confirmed: false,
+                has_applied_command: false,
             };
             Some((app.parse().ok()?, election))
         };
@@ -402,7 +467,7 @@ impl Elections {
         let term_max = TERM_MAX_AT_EPOCH.saturating_add(seconds);
 
         let mut elections = Self::read(text);
-        elections.0.retain(|_, election| election.term <= term_max);
+        elections.0.retain(|_, election| election.term.max(election.claimed_term) <= term_max);
         elections
     }
 
@@ -455,8 +520,9 @@ impl Database {
         // A standby gets no connections until it has saved that it is the primary. Otherwise a crash could leave the
         // newest data on a machine that refuses to serve.
         let is_standby = primary_offers.iter().any(|offer| offer.is_standby());
-        let is_open = election.is_confirmed && !is_cloned && !is_standby;
-        let primary = if election.is_released { None } else { election.primary.clone() };
+        let is_certain = election.is_confirmed && !election.has_missed_move();
+        let is_open = is_certain && !is_cloned && !is_standby;
+        let primary = if election.is_released || election.has_missed_move() { None } else { election.primary.clone() };
 
         let behind = if is_settled && is_open { primary.clone() } else { None };
         let is_used = |offer: &Candidate| is_open && primary.as_ref() == Some(&offer.name);
@@ -467,7 +533,7 @@ impl Database {
             .collect();
 
         let mut choices = BTreeMap::new();
-        if election.is_confirmed && election.primary.is_some() {
+        if is_certain && election.primary.is_some() {
             let choice_for = |offer| PrimaryChoice { term: election.term, is_primary: election.is_primary(offer) };
             choices.extend(offers.iter().map(|offer| (offer.node, choice_for(offer))));
         }
@@ -484,11 +550,13 @@ impl Database {
 impl fmt::Display for Elections {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (app, election) in &self.0 {
+            let claim = format!("claimed={}", election.claimed_term);
             let flags = [
                 ("checked", election.has_check),
                 ("released", election.is_released),
                 ("contested", election.is_contested),
                 ("shared", election.is_shared),
+                (claim.as_str(), election.has_missed_move()),
             ];
             let set_flags: Vec<&str> = flags.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name).collect();
 
@@ -556,6 +624,35 @@ mod tests {
         assert!(is_served("primary db 1 db-1 db-1 \n", &starting));
         assert!(!is_served("primary db 1 db-1 db-1 shared\n", &starting));
         assert!(is_served("primary db 1 db-1 db-1 shared\n", &upgrading));
+    }
+
+    #[test]
+    fn forged_claim_takes_no_database_from_a_starting_balancer() {
+        let now = 1_800_000_000;
+        let run = |own: &mut Elections, is_incomplete, offers: [Candidate; 2]| {
+            let offers = BTreeMap::from([("db".parse().unwrap(), offers.into())]);
+            let votes = Votes { is_incomplete, unix_time: now, ..Votes::default() };
+            let (next, databases) = own.next(&offers, &votes, &BTreeSet::new());
+
+            *own = next;
+            databases.into_values().next().filter(|database| database.is_open)?.primary
+        };
+
+        let mut forged = offer(2);
+        forged.app.settings_mut().primary_term = Some(u64::MAX);
+        forged.app.settings_mut().promotion = Promotion::Forced;
+
+        let mut own = Elections::read("primary db 1 db-1 db-1 \n");
+        for is_starting in [true, false, false] {
+            assert_eq!(run(&mut own, is_starting, [offer(1), forged.clone()]), None);
+        }
+
+        // A command ends the suspension, and the claim leaves no trace in the term.
+        let mut asking = offer(1);
+        asking.app.settings_mut().promotion = Promotion::Asked;
+        assert_eq!(run(&mut own, false, [asking, forged.clone()]), "db-1".parse().ok());
+        assert_eq!(run(&mut own, false, [offer(1), forged]), "db-1".parse().ok());
+        assert_eq!(own.to_string(), format!("primary db {now} db-1 db-1 \n"));
     }
 
     #[test]

@@ -155,6 +155,15 @@ fn return_after_a_forced_move_is_safe() {
         .assert_safe();
 }
 
+/// One balancer misses two moves, and the user then moves the database while only that balancer runs.
+#[test]
+fn last_command_wins() {
+    let allows = |action| {
+        matches!(action, Action::StopBalancer(_) | Action::Drain(0 | 1) | Action::Undrain(_, Promotion::Asked))
+    };
+    Exploration { allows, ..Exploration::new(Cluster::with_standby, 7, Messages::Prompt) }.assert_safe();
+}
+
 /// Proves that the exploration can fail. With these rules, the primary offers no term, and a balancer that has missed
 /// a move makes it a standby for good.
 #[test]

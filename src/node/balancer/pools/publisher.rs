@@ -159,7 +159,9 @@ impl Publisher {
 
         inputs.votes = self.known_routes.votes(&roster);
         let route_texts = self.take_route_texts(&last);
-        inputs.votes.learned = route_texts.iter().map(|text| Elections::read_at(text, SystemTime::now())).collect();
+        let wall_clock = SystemTime::now();
+        inputs.votes.unix_time = wall_clock.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+        inputs.votes.learned = route_texts.iter().map(|text| Elections::read_at(text, wall_clock)).collect();
         inputs.votes.is_incomplete |=
             may_lack_routes || self.known_routes.has_unread() || Instant::now() < self.elects_at();
         inputs.votes.is_upgrade = self.has_inherited_routes && last.is_provisional;

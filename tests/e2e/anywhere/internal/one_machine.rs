@@ -184,10 +184,11 @@ fn old_machine_gets_nothing_while_only_the_new_one_knows_the_move() {
 
     let second = rivals.balancer(2);
     second.wait_problem(&["the database db"]);
-    let _one = rivals.database("one");
+    let one = rivals.database("one");
     second.wait_problem(&["several machines offer the database db"]);
     assert!(greet(rivals.port).is_err());
 
+    one.expect("drain db", 0, &[]);
     two.expect("undrain db", 0, &[]);
     assert_eq!(rivals.answer(), "two");
 }

@@ -16,17 +16,6 @@ pub(super) enum Outcome {
     OldData,
 }
 
-/// How a balancer's choice contradicts the one that was made last.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Fork {
-    #[default]
-    None,
-    /// Both have the same term, so the balancers wait for a command.
-    Tie,
-    /// The earlier choice has the higher term, so it wins.
-    Overruled,
-}
-
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Audit {
     pub(super) outcome: Outcome,
@@ -34,9 +23,13 @@ pub(super) struct Audit {
     newest: Option<usize>,
     /// The term and the primary of the choice that was made last.
     last_choice: (u64, Option<usize>),
-    fork: Fork,
+    /// Whether a balancer has known a rival choice that is not earlier. The balancers may then wait for a command.
+    has_forked: bool,
     /// For each machine, whether a `scrimp undrain NAME` there can still take effect.
     pub(super) has_command: [bool; MACHINES],
+    /// Whether the history has one of the causes of exemption 2: `--force`, a plain `scrimp undrain`, a machine that
+    /// has lost its state, or a second choice by a balancer without state.
+    pub(super) may_hide_move: bool,
     /// For each balancer, whether it could not reach the other one, and has not caught up since.
     pub(super) is_apart: [bool; BALANCERS],
     /// For each balancer, whether the machine with the newest data has shown it that its choice is outdated.
@@ -61,7 +54,7 @@ impl Cluster {
     pub(super) fn unfinished_commands(&self) -> [bool; MACHINES] {
         let highest_term = self.balancers[0].decision.term.max(self.balancers[1].decision.term);
 
-        // Exemption 4: a balancer has not heard yet that the command has exited. Or it has chosen the machine, which
+        // A balancer has not heard yet that the command has exited. Or it has chosen the machine, which
         // has not got a connection yet.
         let is_unfinished = |machine: usize, balancer: &Balancer| {
             let offer = balancer.inputs.offers[machine];
@@ -77,7 +70,7 @@ impl Cluster {
     /// Whether a running balancer knows the last choice, and yet a balancer does not use the machine with the newest
     /// data, although nothing is wrong with it. That is a violation unless a message is pending.
     pub(super) fn withholds_newest_data(&self) -> bool {
-        let Audit { outcome: Outcome::Safe, newest: Some(newest), fork: Fork::None, .. } = self.audit else {
+        let Audit { outcome: Outcome::Safe, newest: Some(newest), has_forked: false, .. } = self.audit else {
             return false;
         };
 
@@ -103,7 +96,7 @@ impl Cluster {
     }
 
     /// Audits the `decision` of a balancer to begin a term, before it takes effect.
-    pub(super) fn audit_new_term(&mut self, balancer: usize, decision: &Decision) {
+    pub(super) fn audit_choice(&mut self, balancer: usize, decision: &Decision) {
         // Both balancers can begin the same term. That is one choice.
         let choice = (decision.term, decision.primary);
         let is_repeated = choice == self.audit.last_choice && self.knows_last_choice(1 - balancer);
@@ -111,6 +104,9 @@ impl Cluster {
         if let Some(machine) = decision.primary
             && !is_repeated
         {
+            let has_no_state = self.balancers[balancer].decision.term == 0;
+            self.audit.may_hide_move |= has_no_state && self.audit.last_choice.1.is_some();
+
             self.audit_machine(balancer, machine);
             self.audit.last_choice = choice;
         }
@@ -152,10 +148,8 @@ impl Cluster {
 
         let (term, primary) = self.audit.last_choice;
         for decision in self.balancers.iter().map(|balancer| &balancer.decision) {
-            if decision.primary != primary && decision.term >= term {
-                let fork = if decision.term == term { Fork::Tie } else { Fork::Overruled };
-                self.audit.fork = self.audit.fork.max(fork);
-            }
+            let has_other_choice = decision.primary != primary && decision.term >= term;
+            self.audit.has_forked |= has_other_choice || decision.claimed_term > term;
         }
     }
 
@@ -177,7 +171,8 @@ impl Cluster {
         }
 
         // Exemption 2: the balancer has heard of the move from neither machine, and no running balancer knows it. A
-        // balancer does not count while it is out of reach, or has just returned and is still taken for down.
+        // balancer does not count while it is out of reach, or has just returned and is still taken for down. Stops,
+        // crashes and partitions alone are no excuse.
         let offer = self.balancers[balancer].inputs.offers[machine];
         let has_machine_told = offer.is_some_and(|offer| offer.knows_move && !offer.is_down);
         let has_newest_told = self.audit.has_newest_told[balancer] || self.sees_later_term(balancer);
@@ -188,9 +183,7 @@ impl Cluster {
             self.knows_last_choice(balancer) || (can_ask_peer && self.knows_last_choice(1 - balancer));
         let is_move_unknown = !does_balancer_know && !has_machine_told && !has_newest_told;
 
-        // Exemption 3: a balancer that had missed a move has chosen again.
-        let is_overruled = self.audit.fork == Fork::Overruled;
-        self.conclude(if is_move_unknown || is_overruled { Outcome::Exempt } else { Outcome::OldData });
+        self.conclude(if is_move_unknown && self.audit.may_hide_move { Outcome::Exempt } else { Outcome::OldData });
     }
 
     /// Audits the offers that `balancer` has just got, before it decides.

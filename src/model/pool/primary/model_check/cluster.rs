@@ -124,6 +124,8 @@ pub(super) struct Cluster {
     backup: StateId,
     /// The number of events so far.
     pub(super) events: u8,
+    /// The clock of both balancers, in seconds. It advances only with a command, because only those need an order.
+    unix_time: u64,
     pub(super) audit: Audit,
 }
 
@@ -245,6 +247,9 @@ impl Cluster {
                 self.machines[at].offer.is_drained = false;
                 self.machines[at].offer.promotion = promotion;
                 self.audit.has_command[at] |= promotion != Promotion::None;
+                if promotion != Promotion::None {
+                    self.unix_time += 100;
+                }
             }
             Action::FlipHealthCheck(at) => {
                 let offer = &mut self.machines[at].offer;
@@ -281,6 +286,7 @@ impl Cluster {
         }
 
         self.events += u8::from(action.is_event());
+        self.audit.may_hide_move |= action.can_hide_move();
         self.audit_connections();
     }
 
@@ -314,9 +320,9 @@ impl Cluster {
     /// Lets a balancer decide until that changes nothing more.
     fn step(&mut self, at: usize, rules: &Rules) {
         loop {
-            let decision = rules.decide(&self.balancers[at].inputs);
-            if decision.is_new_term {
-                self.audit_new_term(at, &decision);
+            let decision = rules.decide(&self.balancers[at].inputs, self.unix_time);
+            if decision.is_new_choice {
+                self.audit_choice(at, &decision);
             }
 
             let balancer = &mut self.balancers[at];
@@ -368,6 +374,12 @@ impl Cluster {
 }
 
 impl Action {
+    /// Whether the old machine can afterwards offer the database without a record of the move. Otherwise it is drained
+    /// or a standby, and remembers that.
+    fn can_hide_move(self) -> bool {
+        matches!(self, Self::Undrain(_, Promotion::None | Promotion::Forced) | Self::LoseState(_))
+    }
+
     fn is_event(self) -> bool {
         !matches!(
             self,

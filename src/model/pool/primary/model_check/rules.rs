@@ -46,9 +46,10 @@ pub(super) struct Decision {
     /// The state as the balancer saves and sends it.
     pub(super) saved: StateId,
     pub(super) term: u64,
+    pub(super) claimed_term: u64,
     pub(super) primary: Option<usize>,
-    /// Whether the balancer has begun the term in this step, and not learned it.
-    pub(super) is_new_term: bool,
+    /// Whether the balancer has made the choice in this step, and not learned it.
+    pub(super) is_new_choice: bool,
     pub(super) has_met_peer: bool,
     /// The machine that gets new connections.
     pub(super) used: Option<usize>,
@@ -68,7 +69,7 @@ pub(super) struct Rules {
 struct Memo {
     states: Vec<Elections>,
     ids: HashMap<Elections, StateId>,
-    decisions: HashMap<Inputs, Decision>,
+    decisions: HashMap<(Inputs, u64), Decision>,
 }
 
 impl Rules {
@@ -80,15 +81,15 @@ impl Rules {
         Self { next_standby, next_primary_term, memo: Mutex::new(memo) }
     }
 
-    /// Runs one step of a balancer.
-    pub(super) fn decide(&self, inputs: &Inputs) -> Decision {
+    /// Runs one step of a balancer whose clock shows `unix_time`.
+    pub(super) fn decide(&self, inputs: &Inputs, unix_time: u64) -> Decision {
         let mut memo = self.memo.lock();
-        if let Some(decision) = memo.decisions.get(inputs) {
+        if let Some(decision) = memo.decisions.get(&(*inputs, unix_time)) {
             return *decision;
         }
 
-        let decision = memo.compute(inputs);
-        memo.decisions.insert(*inputs, decision);
+        let decision = memo.compute(inputs, unix_time);
+        memo.decisions.insert((*inputs, unix_time), decision);
         decision
     }
 }
@@ -101,29 +102,35 @@ impl Memo {
         })
     }
 
-    fn compute(&mut self, inputs: &Inputs) -> Decision {
+    fn compute(&mut self, inputs: &Inputs, unix_time: u64) -> Decision {
         let votes = match inputs.peer {
             Peer::Unknown => Votes { is_incomplete: true, ..Votes::default() },
             Peer::Down => Votes::default(),
             Peer::Unheard => Votes { is_incomplete: true, has_unheard_peer: true, ..Votes::default() },
             Peer::Heard(state) => Votes { peers: vec![self.states[state.0].clone()], ..Votes::default() },
         };
+        let votes = Votes { unix_time, ..votes };
         let candidates = (0..).zip(inputs.offers).filter_map(|(number, offer)| Some(candidate(number, offer?)));
         let offers = BTreeMap::from([("db".parse().unwrap(), candidates.collect())]);
 
         let last = &self.states[inputs.state.0];
-        let known_term = votes.peers.iter().chain([last]).flat_map(|state| state.0.values()).map(|db| db.term).max();
+        let known = votes.peers.iter().chain([last]).flat_map(|state| state.0.values()).max_by_key(|db| db.term);
+        let known = known.cloned().unwrap_or_default();
         let (next, databases) = last.next(&offers, &votes, &BTreeSet::new());
 
         let election = next.0.values().next().cloned().unwrap_or_default();
         let database = databases.into_values().next().unwrap_or_default();
         let machine = |name: &NodeName| name.as_str().trim_start_matches("db-").parse().unwrap();
+
+        // A balancer chooses nothing by continuing with the term that its primary has saved.
+        let has_chosen = election.primary != known.primary || election.has_applied_command;
         Decision {
             saved: self.intern(Elections::read(&next.to_string())),
             state: self.intern(next),
             term: election.term,
+            claimed_term: election.claimed_term,
             primary: election.primary.as_ref().map(machine),
-            is_new_term: election.term > known_term.unwrap_or(0),
+            is_new_choice: election.term > known.term && has_chosen,
             has_met_peer: election.is_shared,
             used: database.primary.as_ref().filter(|name| database.uses(name)).map(machine),
             choices: std::array::from_fn(|at| database.choices.get(&NodeId(at as u64)).copied()),
