@@ -226,6 +226,26 @@ fn mistake(client: &str, request: &[&str], status: u16, expected: &[&str]) -> Op
         .then(|| format!("{client} {request:?}: expected {status} {expected:?}, got {} {lines:?}", response.line))
 }
 
+/// Checks that no backend gets a request from which it could read another host or path than the balancer has.
+fn check_ambiguous_requests() {
+    let long = format!("GET /{}/..;/admin", "a".repeat(17_000));
+    let requests: [&[&str]; 6] = [
+        &["GET ws:///x/admin"],
+        &["GET x://u?page=secret&@shop.example/"],
+        &["GET ws://down.example?@shop.example/"],
+        &["GET ws://down.example?@shop.example"],
+        &["GET /", "Host: down.example:,shop.example"],
+        &[&long],
+    ];
+
+    for request in requests {
+        let received = ask(OUTSIDER, request).map(|response| response.text().to_owned()).unwrap_or_default();
+        let has_plain_target = received.contains("> GET /") && !received.contains("..;");
+        let is_clear = has_plain_target && received.contains("> host: shop.example\n");
+        assert!(is_clear || !received.contains("> GET"), "{received:.300}");
+    }
+}
+
 fn shop(port: u16, users: &Path) -> String {
     let guests = users.with_file_name("newer");
     let settings = SHOP.replace("USERS", users.to_str().unwrap()).replace("GUESTS", guests.to_str().unwrap());
@@ -256,6 +276,7 @@ fn answers_follow_the_table(mode: Mode) {
         wrong.extend(paths.split(' ').filter_map(|path| mistake(OUTSIDER, &[&format!("GET {path}")], status, &[])));
     }
     assert!(wrong.is_empty(), "{} wrong answers:\n{}", wrong.len(), wrong.join("\n"));
+    check_ambiguous_requests();
 
     eventually("a fast client is refused", || status(OFFICE, &["GET /feed"]) == 429);
     eventually("its allowance returns", || status(OFFICE, &["GET /feed"]) == 200);
