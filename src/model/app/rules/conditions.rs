@@ -323,17 +323,18 @@ impl<'a> Chain<'a> {
     /// Returns the most specific rule that sets `redirect` or `respond` for the request. The two keys override each
     /// other.
     pub(super) fn responding_rule(&self, request: &RuleInput<'_>) -> Option<&'a Rule> {
-        let counts = |(rule, fit): &&(&Rule, Fit)| match fit {
-            Fit::Full => true,
-            Fit::OtherCase => rule.respond != Some(Switch::Off),
-            Fit::Loose => false,
-        };
-        let responds = |rule: &&Rule| rule.respond.is_some() || rule.redirects(request);
+        let cancels = |rule: &Rule| rule.respond == Some(Switch::Off);
+        let refuses = |rule: &&Rule| rule.respond.as_ref().and_then(Switch::on).is_some_and(FixedResponse::is_refusal);
+
+        let most_specific = self.rules().find(|rule| rule.respond.is_some() || rule.redirects(request))?;
+        if !cancels(most_specific) {
+            return Some(most_specific);
+        }
 
         // A rule in another letter case may cancel a redirect or a page, but not a refusal.
-        let in_own_case = self.0.iter().filter(counts).map(|(rule, _)| *rule).find(responds);
-        let response = in_own_case.and_then(|rule| rule.respond.as_ref()?.on());
-        if response.is_some_and(FixedResponse::is_refusal) { in_own_case } else { self.rules().find(responds) }
+        let matching = self.0.iter().filter(|(_, fit)| *fit != Fit::Loose);
+        let uncancelled = matching.take_while(|(rule, fit)| *fit != Fit::Full || !cancels(rule));
+        uncancelled.map(|(rule, _)| *rule).find(refuses).or(Some(most_specific))
     }
 
     pub(super) fn respond(&self, request: &RuleInput<'_>) -> Option<&'a FixedResponse> {

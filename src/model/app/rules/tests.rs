@@ -48,6 +48,7 @@ fn app(words: &str) -> App {
                 rule.methods.insert(value.parse().unwrap());
             }
             "auth" => rule.auth = value.parse().ok(),
+            "respond" if value == "off" => rule.respond = Some(Switch::Off),
             "respond" => rule.respond = Some(Switch::On((value.parse().unwrap(), String::new()).try_into().unwrap())),
             "request-header" => rule.request_headers = vec![value.parse().unwrap()].try_into().unwrap(),
             _ => rules.push(Rule::new(value.parse().unwrap())),
@@ -137,6 +138,12 @@ fn other_spelling_of_a_replaced_protection_admits_no_client() {
         let table = merge(&[words], 1);
         targets.split(' ').for_each(|target| assert_eq!(values(&table, target), expected, "{words}: {target}"));
     }
+}
+
+#[test]
+fn other_letter_case_cancels_no_refusal_behind_a_page() {
+    let table = merge(&["respond=404 rule=/a respond=200 rule=/a/b respond=off"], 1);
+    assert_eq!(["/a/b", "/A/b", "/a/B"].map(|target| values(&table, target)), ["", "404", "404"]);
 }
 
 #[test]
