@@ -203,6 +203,7 @@ impl Terms {
             // spelling in the result.
             for (name, value) in headers.iter().filter(|(name, _)| scrimp_model::app::is_same_header(name, wanted)) {
                 variant.extend(name.iter().map(u8::to_ascii_lowercase));
+                variant.push(b':');
                 variant.extend_from_slice(value);
                 variant.push(b'\n');
             }

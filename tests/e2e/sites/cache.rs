@@ -103,6 +103,15 @@ fn is_stale(response: &Message) -> bool {
 }
 
 #[test]
+fn header_value_cannot_imitate_another_variant() {
+    let blog = Blog::start("", "cache=1h");
+    blog.answer_with(&format!("{HTML}\r\nvary: accept, accept-language"));
+
+    blog.expect("/", "accept: text/html\r\naccept: -languagede\r\n", "no-copy");
+    blog.expect("/", "accept: text/html\r\naccept-language:de\r\n", "no-copy");
+}
+
+#[test]
 fn only_shared_and_complete_responses_are_stored() {
     let blog = Blog::start("", "cache=1h");
     for (at, (head, second)) in [
