@@ -341,8 +341,8 @@ fn skipped_site_changes_no_setting_of_its_routes() {
     lb.wait_ready_backends("blog", 1);
 
     // The default of `clients` would admit this test to both applications.
-    assert_eq!(http_get(at, "raw.test", "/"), None);
-    assert_eq!(status(SocketAddr::from(([127, 0, 0, 1], 80)), "shop"), 403);
+    assert!(http_get(at, "raw.test", "/").is_err());
+    assert_eq!(status(SocketAddr::new(at.ip(), 80), "shop"), 403);
 }
 
 #[test]
