@@ -218,6 +218,7 @@ pub fn reread(sources: &Sources<'_>, role: Role, scope: Reread<'_>) -> Result<Co
     }
 
     config.skipped = skipped::remaining(&running.skipped, site, &config, &config_errors);
+    skipped::hold_uses(&mut config, &config_errors);
     config_errors.into_result(config)
 }
 

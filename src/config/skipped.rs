@@ -5,25 +5,28 @@
 //! the sites that it runs, and *holds* those of a skipped site: it offers them without ever becoming ready.
 //!
 //! The state file has one line for each application: its site, name, protocol, listen port, domains and paths.
+//! Other lines begin with `+`, which no site's name does. `+use` has the application and the port of a `[[use]]`.
 //! A later version may append words.
 //!
 //! ```text
 //! shop admin http 80 example.com,www.example.com /admin
+//! +use db 5432
 //! ```
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
 use scrimp_model::app::App;
 use scrimp_model::member::Role;
 use scrimp_model::name::SiteName;
-use scrimp_model::tunnel::SOCKET_PORT;
+use scrimp_model::tunnel::{LocalAddress, SOCKET_PORT, USES_MAX, Use};
 use scrimp_model::wire::DAMAGED;
 use scrimp_sys::state_file::StateFile;
 
 use super::error::{ConfigError, ConfigErrors, ErrorCollector, SourcePosition};
-use super::{AppConfig, Config, Purpose, SITES_D, Sources, app, site};
+use super::{AppConfig, Config, Purpose, SITES_D, Sources, app, site, uses};
 
 /// The sites that a node has left out at its start.
 #[derive(Debug, Clone, Default)]
@@ -32,6 +35,15 @@ pub struct Skipped {
     pub files: BTreeMap<PathBuf, Vec<ConfigError>>,
     /// The applications that the node ran before, and lacks now. Empty if no file is skipped.
     pub apps: Vec<SavedApp>,
+    /// The `[[use]]` ports that the node had open before. Empty if no file is skipped.
+    uses: Vec<Use>,
+}
+
+/// The content of the state file: what the node has last run.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Saved {
+    apps: Vec<SavedApp>,
+    uses: Vec<Use>,
 }
 
 /// The routes of an application that a node has run.
@@ -69,7 +81,7 @@ fn skip_sites(sources: &Sources<'_>, role: Role) -> Option<Config> {
     let all_files = site::list_files(&directory, &listing_errors);
     listing_errors.into_result(()).ok()?;
 
-    let mut config = read_without(sources, role, &all_files, &all_files, &[]).ok()?;
+    let mut config = read_without(sources, role, &all_files, &all_files, &Saved::default()).ok()?;
     let saved = config.routes_file().load(from_text).content()?;
     let mut files: BTreeMap<_, _> = all_files.iter().map(|file| (file.clone(), Vec::new())).collect();
 
@@ -94,8 +106,12 @@ fn skip_sites(sources: &Sources<'_>, role: Role) -> Option<Config> {
     let is_missing = |saved: &SavedApp| {
         config.texts.of(Some(&saved.site)).is_none() && !config.apps.iter().any(|other| saved.is_claimed_by(other))
     };
-    let apps = saved.into_iter().filter(is_missing).collect();
-    Some(Config { skipped: Skipped { files, apps }, ..config })
+    let apps = saved.apps.into_iter().filter(is_missing).collect();
+    config.skipped = Skipped { files, apps, uses: saved.uses };
+
+    let use_errors = ErrorCollector::default();
+    hold_uses(&mut config, &use_errors);
+    use_errors.into_result(config).ok()
 }
 
 /// Reads the configuration with `all_files` of `sites.d`, except the `skipped` ones. It is an error if an application
@@ -105,7 +121,7 @@ fn read_without(
     role: Role,
     all_files: &[PathBuf],
     skipped: &[PathBuf],
-    saved: &[SavedApp],
+    saved: &Saved,
 ) -> Result<Config, ConfigErrors> {
     let config_errors = ErrorCollector::default();
     let mut reader = sources.reader(&config_errors);
@@ -113,7 +129,7 @@ fn read_without(
     let config = super::read(sources, Purpose::Run(role), &reader, None, &config_errors);
 
     let skipped_sites: Vec<SiteName> = skipped.iter().filter_map(|file| site::name_of(file).ok()).collect();
-    reject_claims(&config, saved.iter().filter(|saved| skipped_sites.contains(&saved.site)), &config_errors);
+    reject_claims(&config, saved.apps.iter().filter(|saved| skipped_sites.contains(&saved.site)), &config_errors);
     config_errors.into_result(config)
 }
 
@@ -133,18 +149,49 @@ pub(super) fn remaining(old: &Skipped, site: Option<&SiteName>, new: &Config, er
     skipped
 }
 
+/// Adds the `[[use]]` ports that the node had before it skipped a site to `config`. The programs of other sites may
+/// connect there too, so another user who bound such a port would get their passwords.
+///
+/// Records an error if an application has one of these ports, or if there are too many.
+pub(super) fn hold_uses(config: &mut Config, config_errors: &ErrorCollector) {
+    const REMEDY: &str = "correct the skipped sites first";
+
+    for held in &config.skipped.uses {
+        let is_open = config.uses.iter().any(|other| other.address == held.address);
+        if is_open {
+            continue;
+        }
+
+        if let Some(rival) = config.apps.iter().find(|app| uses::listens_at(app, &held.address)) {
+            let message =
+                format!("{} cannot have {}, which still leads to {}: {REMEDY}", rival.app.name, held.address, held.app);
+            config_errors.add(position_of(config, rival.site.as_ref()), message);
+        }
+        config.uses.push(held.clone());
+    }
+
+    if config.uses.len() > USES_MAX {
+        let message = format!("a machine has at most {USES_MAX} of [[use]], with those of skipped sites: {REMEDY}");
+        config_errors.add(SourcePosition::nowhere(), message);
+    }
+}
+
+/// Returns the position of a site's file, or of the main file for `None`.
+fn position_of(config: &Config, site: Option<&SiteName>) -> SourcePosition {
+    let file = config.texts.path_of(site);
+    file.map_or_else(SourcePosition::nowhere, |file| SourcePosition::file(&file.into()))
+}
+
 /// Records an error for each of the `held` applications whose name or route an application of `config` has.
 fn reject_claims<'a>(config: &Config, held: impl Iterator<Item = &'a SavedApp>, config_errors: &ErrorCollector) {
     for saved in held {
         let Some(rival) = config.apps.iter().find(|other| saved.is_claimed_by(other)) else { continue };
-        let file = config.texts.path_of(rival.site.as_ref());
-        let position = file.map_or_else(SourcePosition::nowhere, |file| SourcePosition::file(&file.into()));
 
         let message = format!(
             "{} has the name or a route of application {} in the skipped site {}: correct that site first",
             rival.app.name, saved.app.name, saved.site
         );
-        config_errors.add(position, message);
+        config_errors.add(position_of(config, rival.site.as_ref()), message);
     }
 }
 
@@ -161,7 +208,10 @@ impl Config {
         let mut apps: Vec<SavedApp> = self.apps.iter().filter(is_served).filter_map(saved).collect();
         apps.extend_from_slice(&self.skipped.apps);
 
-        let text = to_text(&apps);
+        // A balancer opens no `[[use]]` ports.
+        let uses = if self.role == Some(Role::Backend) { self.uses.clone() } else { Vec::new() };
+
+        let text = to_text(&Saved { apps, uses });
         let file = self.routes_file();
         let is_saved = file.peek(|old| Ok(old == text)).content() == Some(true);
         if !is_saved {
@@ -174,23 +224,41 @@ impl Config {
     }
 }
 
-fn to_text(apps: &[SavedApp]) -> String {
-    let line = |SavedApp { site, app }: &SavedApp| {
+fn to_text(saved: &Saved) -> String {
+    let app_line = |SavedApp { site, app }: &SavedApp| {
         let domains = join(&app.domains);
         let paths = join(&app.paths);
         format!("{site} {} {} {} {domains} {paths}\n", app.name, app.protocol, app.listen)
     };
-    apps.iter().map(line).collect()
+
+    // Leave out Unix sockets, because another user cannot take their place.
+    let use_line = |Use { app, address }: &Use| match address {
+        LocalAddress::Ip(address) => Some(format!("+use {app} {}\n", address.port())),
+        LocalAddress::Unix(_) => None,
+    };
+
+    let apps = saved.apps.iter().map(app_line);
+    let uses = saved.uses.iter().filter_map(use_line);
+    apps.chain(uses).collect()
 }
 
 /// Parses the state file. Skips unknown lines, unless it has no others.
-fn from_text(text: &str) -> Result<Vec<SavedApp>, String> {
-    let apps: Vec<SavedApp> = text.lines().filter_map(from_line).collect();
-    let is_whole = text.is_empty() || (text.ends_with('\n') && !text.contains('\0') && !apps.is_empty());
-    if is_whole { Ok(apps) } else { Err(DAMAGED.to_owned()) }
+fn from_text(text: &str) -> Result<Saved, String> {
+    let saved =
+        Saved { apps: text.lines().filter_map(read_app).collect(), uses: text.lines().filter_map(read_use).collect() };
+
+    let is_whole = text.is_empty() || (text.ends_with('\n') && !text.contains('\0') && saved != Saved::default());
+    if is_whole { Ok(saved) } else { Err(DAMAGED.to_owned()) }
 }
 
-fn from_line(line: &str) -> Option<SavedApp> {
+fn read_use(line: &str) -> Option<Use> {
+    let ["+use", app, port, ..] = Vec::from_iter(line.split(' '))[..] else { return None };
+
+    let port: u16 = port.parse().ok()?;
+    Some(Use { app: app.parse().ok()?, address: LocalAddress::Ip((Ipv4Addr::LOCALHOST, port).into()) })
+}
+
+fn read_app(line: &str) -> Option<SavedApp> {
     let [site, name, protocol, listen, domains, paths, ..] = Vec::from_iter(line.split(' '))[..] else { return None };
 
     let mut app = App::new(name.parse().ok()?, protocol.parse().ok()?, SOCKET_PORT, listen.parse().ok()?);
@@ -218,9 +286,9 @@ mod tests {
 
     #[test]
     fn format_of_the_saved_routes() {
-        let text = "shop admin http 80 *.example.com,example.com /admin,/api\nmail smtp tcp 25 - /\n";
-        let apps = from_text(text).unwrap();
-        assert_eq!(to_text(&apps), text);
-        assert_eq!(check_text("state-sites", Growth::Lines, text, |text| from_text(text).ok()), apps);
+        let text = "shop admin http 80 *.example.com,example.com /admin,/api\nmail smtp tcp 25 - /\n+use db 5432\n";
+        let saved = from_text(text).unwrap();
+        assert_eq!(to_text(&saved), text);
+        assert_eq!(check_text("state-sites", Growth::Lines, text, |text| from_text(text).ok()), saved);
     }
 }

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use scrimp_model::name::AppName;
 use scrimp_model::tunnel::{LocalAddress, USES_MAX, Use};
 
-use super::app::{PositionedApp, socket_path};
+use super::app::{AppConfig, PositionedApp, socket_path};
 use super::error::{ErrorCollector, SourcePosition};
 use super::section::Section;
 use super::tree::{Entry, Node, Value, quote};
@@ -51,14 +51,7 @@ pub(super) fn read<'n>(sections: impl IntoIterator<Item = Section<'n>>, apps: &[
 /// Checks that `new` can be added to `uses`: its address is free on this machine, and the limit is not reached.
 fn check_fits(new: &Use, uses: &[Use], apps: &[PositionedApp]) -> Result<(), String> {
     let address = &new.address;
-    let listens_there = |(_, own): &&PositionedApp| match address {
-        LocalAddress::Ip(address) => {
-            !own.has_auto_port && own.backends.is_empty() && own.app.port.get() == address.port()
-        }
-        LocalAddress::Unix(path) => own.socket.as_ref() == Some(path),
-    };
-
-    if let Some((_, own)) = apps.iter().find(listens_there) {
+    if let Some((_, own)) = apps.iter().find(|(_, own)| listens_at(own, address)) {
         return Err(format!(
             "{address} belongs to this machine's application {}: choose another, or connect to it directly",
             own.app.name
@@ -71,6 +64,16 @@ fn check_fits(new: &Use, uses: &[Use], apps: &[PositionedApp]) -> Result<(), Str
         return Err(format!("a machine has at most {USES_MAX} of [[use]]: remove one"));
     }
     Ok(())
+}
+
+/// Whether this machine's application `own` is configured to listen at `address`.
+pub(super) fn listens_at(own: &AppConfig, address: &LocalAddress) -> bool {
+    match address {
+        LocalAddress::Ip(address) => {
+            !own.has_auto_port && own.backends.is_empty() && own.app.port.get() == address.port()
+        }
+        LocalAddress::Unix(path) => own.socket.as_ref() == Some(path),
+    }
 }
 
 fn read_one(section: &mut Section<'_>) -> Option<Use> {

@@ -1,7 +1,7 @@
 //! `scrimp deploy`, `add`, `delete` and `restart` change only their own site, and a deleted site is no outage.
 
 use std::fs;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -343,6 +343,30 @@ fn skipped_site_changes_no_setting_of_its_routes() {
     // The default of `clients` would admit this test to both applications.
     assert!(http_get(at, "raw.test", "/").is_err());
     assert_eq!(status(SocketAddr::new(at.ip(), 80), "shop"), 403);
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn use_port_of_a_skipped_site_stays_bound() {
+    let origin = Origin::named("blog");
+    let mut machine = Machine::new("");
+    let port = machine.cluster.listen().port();
+    machine.write("sites.d/shop.toml", &format!("[[use]]\napp = 'db'\nport = {port}\n"));
+    machine.write("sites.d/blog.toml", &app("blog", origin.port(), ""));
+    let is_bound = || TcpListener::bind(("127.0.0.1", port)).is_err();
+    machine.start("backend", "web").end();
+
+    // The second start must know the port too.
+    machine.write("sites.d/shop.toml", "[broken");
+    machine.start("backend", "web").end();
+    let _web = machine.start("backend", "web");
+    assert!(is_bound());
+
+    machine.expect("delete blog", 0);
+    assert!(is_bound());
+
+    machine.expect("delete shop", 0);
+    eventually("the port is free", || !is_bound());
 }
 
 #[test]
