@@ -62,7 +62,7 @@ pub fn backend_key_text(Credentials { pass, key, .. }: &Credentials) -> String {
     )
 }
 
-fn to_hex(bytes: &[u8]) -> String {
+pub(super) fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

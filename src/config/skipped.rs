@@ -4,13 +4,18 @@
 //! `example.com`, without a protection. The broken file cannot say which routes it has. So a node saves the routes of
 //! the sites that it runs, and *holds* those of a skipped site: it offers them without ever becoming ready.
 //!
+//! A broken file may be one half of a change, such as a protection that moves there from another file. If one file is
+//! skipped, only the files that the node has last run with the same text are used.
+//!
 //! The state file has one line for each application: its site, name, protocol, listen port, domains and paths.
 //! Other lines begin with `+`, which no site's name does. `+use` has the application and the port of a `[[use]]`.
+//! `+site` has the digest of a site's text, and `+main` that of the main file, if it has applications.
 //! A later version may append words.
 //!
 //! ```text
 //! shop admin http 80 example.com,www.example.com /admin
 //! +use db 5432
+//! +site shop 9f86d081884c7d659a2feaa0c55ad015
 //! ```
 
 use std::collections::BTreeMap;
@@ -19,6 +24,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use scrimp_model::app::App;
+use scrimp_model::document::digest_of;
 use scrimp_model::member::Role;
 use scrimp_model::name::SiteName;
 use scrimp_model::tunnel::{LocalAddress, SOCKET_PORT, USES_MAX, Use};
@@ -26,6 +32,7 @@ use scrimp_model::wire::DAMAGED;
 use scrimp_sys::state_file::StateFile;
 
 use super::error::{ConfigError, ConfigErrors, ErrorCollector, SourcePosition};
+use super::key::to_hex;
 use super::{AppConfig, Config, Purpose, SITES_D, Sources, app, site, uses};
 
 /// The sites that a node has left out at its start.
@@ -37,6 +44,8 @@ pub struct Skipped {
     pub apps: Vec<SavedApp>,
     /// The `[[use]]` ports that the node had open before. Empty if no file is skipped.
     uses: Vec<Use>,
+    /// The digests of the texts with which the sites ran before. Empty if no file is skipped.
+    digests: BTreeMap<SiteName, String>,
 }
 
 /// The content of the state file: what the node has last run.
@@ -44,6 +53,10 @@ pub struct Skipped {
 struct Saved {
     apps: Vec<SavedApp>,
     uses: Vec<Use>,
+    /// The digest of each site's text.
+    digests: BTreeMap<SiteName, String>,
+    /// See [`Config::main_digest`].
+    main_digest: Option<String>,
 }
 
 /// The routes of an application that a node has run.
@@ -66,7 +79,8 @@ impl SavedApp {
 ///
 /// # Errors
 /// All errors of the configuration, if one of them is not in a site's file. The same holds if the node has no saved
-/// routes, as at its first start, because it then cannot know which requests a skipped site would protect.
+/// routes, as at its first start, because it then cannot know which requests a skipped site would protect. It also
+/// holds if the main file has changed, and has or had applications.
 pub fn load_for_start(sources: &Sources<'_>, role: Role) -> Result<Config, ConfigErrors> {
     super::load(sources, Purpose::Run(role)).or_else(|errors| skip_sites(sources, role).ok_or(errors))
 }
@@ -83,6 +97,12 @@ fn skip_sites(sources: &Sources<'_>, role: Role) -> Option<Config> {
 
     let mut config = read_without(sources, role, &all_files, &all_files, &Saved::default()).ok()?;
     let saved = config.routes_file().load(from_text).content()?;
+
+    // The main file cannot be skipped, and one of its protections may have moved into the broken file.
+    if config.main_digest() != saved.main_digest {
+        return None;
+    }
+
     let mut files: BTreeMap<_, _> = all_files.iter().map(|file| (file.clone(), Vec::new())).collect();
 
     // Repeat while sites are added, because a site may take over a route once its former site is known to lack it.
@@ -107,7 +127,7 @@ fn skip_sites(sources: &Sources<'_>, role: Role) -> Option<Config> {
         config.texts.of(Some(&saved.site)).is_none() && !config.apps.iter().any(|other| saved.is_claimed_by(other))
     };
     let apps = saved.apps.into_iter().filter(is_missing).collect();
-    config.skipped = Skipped { files, apps, uses: saved.uses };
+    config.skipped = Skipped { files, apps, uses: saved.uses, digests: saved.digests };
 
     let use_errors = ErrorCollector::default();
     hold_uses(&mut config, &use_errors);
@@ -115,7 +135,7 @@ fn skip_sites(sources: &Sources<'_>, role: Role) -> Option<Config> {
 }
 
 /// Reads the configuration with `all_files` of `sites.d`, except the `skipped` ones. It is an error if an application
-/// has a name or a route that is `saved` for a skipped file.
+/// has a name or a route that is `saved` for a skipped file, or if a site's text differs from the `saved` one.
 fn read_without(
     sources: &Sources<'_>,
     role: Role,
@@ -130,7 +150,22 @@ fn read_without(
 
     let skipped_sites: Vec<SiteName> = skipped.iter().filter_map(|file| site::name_of(file).ok()).collect();
     reject_claims(&config, saved.apps.iter().filter(|saved| skipped_sites.contains(&saved.site)), &config_errors);
+
+    // A broken file has changed too, but only its errors help the user.
+    if config_errors.is_empty() {
+        reject_changes(&config, saved, &config_errors);
+    }
     config_errors.into_result(config)
+}
+
+/// Records an error for each site of `config` that is new, or has another text than the node has last run.
+fn reject_changes(config: &Config, saved: &Saved, config_errors: &ErrorCollector) {
+    for (site, digest) in config.site_digests() {
+        if saved.digests.get(&site) != Some(&digest) {
+            let message = "this file has changed since it last ran, and the change may need another skipped file";
+            config_errors.add(position_of(config, Some(&site)), message);
+        }
+    }
 }
 
 /// Returns the sites that stay skipped after a node has read the file of `site` again, which gave the configuration
@@ -140,6 +175,7 @@ pub(super) fn remaining(old: &Skipped, site: Option<&SiteName>, new: &Config, er
     if let Some(site) = site {
         skipped.files.retain(|file, _| site::name_of(file).ok().as_ref() != Some(site));
         skipped.apps.retain(|saved| saved.site != *site);
+        skipped.digests.remove(site);
     }
     if skipped.files.is_empty() {
         return Skipped::default();
@@ -211,7 +247,11 @@ impl Config {
         // A balancer opens no `[[use]]` ports.
         let uses = if self.role == Some(Role::Backend) { self.uses.clone() } else { Vec::new() };
 
-        let text = to_text(&Saved { apps, uses });
+        // Keep the digests of the skipped sites, so that a start accepts their former texts again.
+        let mut digests = self.skipped.digests.clone();
+        digests.extend(self.site_digests());
+
+        let text = to_text(&Saved { apps, uses, digests, main_digest: self.main_digest() });
         let file = self.routes_file();
         let is_saved = file.peek(|old| Ok(old == text)).content() == Some(true);
         if !is_saved {
@@ -219,9 +259,24 @@ impl Config {
         }
     }
 
+    fn site_digests(&self) -> impl Iterator<Item = (SiteName, String)> {
+        self.texts.sites().map(|(site, text)| (site, text_digest(text)))
+    }
+
+    /// Returns the digest of the main file, or `None` if it has no applications.
+    fn main_digest(&self) -> Option<String> {
+        let text = self.texts.of(None)?;
+        let has_apps = self.apps.iter().any(|config| config.site.is_none());
+        has_apps.then(|| text_digest(text))
+    }
+
     fn routes_file(&self) -> StateFile {
         self.state.file("sites")
     }
+}
+
+fn text_digest(text: &str) -> String {
+    to_hex(&digest_of(text.as_bytes()))
 }
 
 fn to_text(saved: &Saved) -> String {
@@ -239,16 +294,32 @@ fn to_text(saved: &Saved) -> String {
 
     let apps = saved.apps.iter().map(app_line);
     let uses = saved.uses.iter().filter_map(use_line);
-    apps.chain(uses).collect()
+    let sites = saved.digests.iter().map(|(site, digest)| format!("+site {site} {digest}\n"));
+    let main = saved.main_digest.iter().map(|digest| format!("+main {digest}\n"));
+    apps.chain(uses).chain(sites).chain(main).collect()
 }
 
 /// Parses the state file. Skips unknown lines, unless it has no others.
 fn from_text(text: &str) -> Result<Saved, String> {
-    let saved =
-        Saved { apps: text.lines().filter_map(read_app).collect(), uses: text.lines().filter_map(read_use).collect() };
+    let saved = Saved {
+        apps: text.lines().filter_map(read_app).collect(),
+        uses: text.lines().filter_map(read_use).collect(),
+        digests: text.lines().filter_map(read_site_digest).collect(),
+        main_digest: text.lines().find_map(read_main_digest),
+    };
 
     let is_whole = text.is_empty() || (text.ends_with('\n') && !text.contains('\0') && saved != Saved::default());
     if is_whole { Ok(saved) } else { Err(DAMAGED.to_owned()) }
+}
+
+fn read_site_digest(line: &str) -> Option<(SiteName, String)> {
+    let ["+site", site, digest, ..] = Vec::from_iter(line.split(' '))[..] else { return None };
+    Some((site.parse().ok()?, digest.to_owned()))
+}
+
+fn read_main_digest(line: &str) -> Option<String> {
+    let ["+main", digest, ..] = Vec::from_iter(line.split(' '))[..] else { return None };
+    Some(digest.to_owned())
 }
 
 fn read_use(line: &str) -> Option<Use> {
@@ -286,7 +357,8 @@ mod tests {
 
     #[test]
     fn format_of_the_saved_routes() {
-        let text = "shop admin http 80 *.example.com,example.com /admin,/api\nmail smtp tcp 25 - /\n+use db 5432\n";
+        let text = "shop admin http 80 *.example.com,example.com /admin,/api\nmail smtp tcp 25 - /\n+use db 5432\n\
+            +site shop 9f86d081884c7d659a2feaa0c55ad015\n+main 60303ae22b998861bce3b28f33eec1be\n";
         let saved = from_text(text).unwrap();
         assert_eq!(to_text(&saved), text);
         assert_eq!(check_text("state-sites", Growth::Lines, text, |text| from_text(text).ok()), saved);

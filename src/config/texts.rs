@@ -12,7 +12,7 @@ use std::sync::Arc;
 use scrimp_model::name::SiteName;
 
 use super::source::{self, Files};
-use super::{Config, SiteFile};
+use super::{Config, SiteFile, site};
 
 /// Selects the files that a running node reads from disk. It takes all others from the texts that it runs.
 #[derive(Debug, Clone, Copy)]
@@ -47,6 +47,11 @@ impl Key {
     fn of_configuration_file(path: &Path) -> Self {
         Self { owner: Some(path.to_owned()), path: path.to_owned() }
     }
+
+    /// Whether this identifies the file of a site, and not the main file or a file that another one refers to.
+    fn is_of_site(&self, files: &Files) -> bool {
+        self.owner.as_ref() == Some(&self.path) && self.owner != files.main
+    }
 }
 
 /// The texts of the main file, the sites and their `users` files, as they were read.
@@ -74,6 +79,12 @@ impl Texts {
     pub fn of(&self, site: Option<&SiteName>) -> Option<&str> {
         let key = Key::of_configuration_file(&self.files.path_of(site)?);
         self.contents.get(&key).map(|text| &**text)
+    }
+
+    /// Returns the name and the text of each site.
+    pub(super) fn sites(&self) -> impl Iterator<Item = (SiteName, &str)> {
+        let sites = self.contents.iter().filter(|(key, _)| key.is_of_site(&self.files));
+        sites.filter_map(|(key, text)| Some((site::name_of(&key.path).ok()?, &**text)))
     }
 
     /// Returns the path of a site's file, or of the main file for `None`.
@@ -126,7 +137,7 @@ impl TextReader {
         let mut kept = texts.contents.clone();
         kept.retain(|key, _| key.owner != changed);
 
-        let is_site = |key: &&Key| key.owner.as_ref() == Some(&key.path) && key.owner != files.main;
+        let is_site = |key: &&Key| key.is_of_site(&files);
         let mut site_paths: Vec<PathBuf> = kept.keys().filter(is_site).map(|key| key.path.clone()).collect();
         if site.is_some() {
             site_paths.extend(changed.filter(|path| source::may_exist(path)));

@@ -48,8 +48,15 @@ impl Machine {
         self.write(file, &change(fs::read_to_string(self.path(file)).unwrap()));
     }
 
-    /// Starts a node that reads `/etc/scrimp`, and that the commands find at its default socket.
+    /// Like [`Machine::spawn`], and waits until the node is ready.
     fn start(&mut self, role: &str, name: &str) -> Node {
+        let node = self.spawn(role, name);
+        node.wait_ready();
+        node
+    }
+
+    /// Starts a node that reads `/etc/scrimp`, and that the commands find at its default socket.
+    fn spawn(&mut self, role: &str, name: &str) -> Node {
         // The script drops the two arguments `--config FILE`, which follow the role.
         let script = r#"mount --bind "$0" /etc && program=$1 role=$2 && shift 4 && exec "$program" "$role" "$@""#;
         let etc = self.etc.to_str().unwrap();
@@ -61,7 +68,6 @@ impl Machine {
         let node = self.cluster.start(role, name, "", &["--admin", &for_test, "--admin", &default]);
 
         self.cluster.under.clear();
-        node.wait_ready();
         node
     }
 
@@ -367,6 +373,42 @@ fn use_port_of_a_skipped_site_stays_bound() {
 
     machine.expect("delete shop", 0);
     eventually("the port is free", || !is_bound());
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn start_applies_no_half_of_a_change() {
+    let origin = Origin::named("shop");
+    let port = origin.port();
+    let main = app("main", port, CLOSED);
+    let mut machine = Machine::new(&main);
+    machine.write("sites.d/shop.toml", &app("shop", port, "rule = [{ path = '/admin', clients = ['10.9.9.9'] }]\n"));
+    machine.write("sites.d/blog.toml", &app("blog", port, ""));
+    machine.start("backend", "web").end();
+
+    // Move the protection into a new file, with a typo. The second start must know the former text too.
+    let admin = app("shop", port, &format!("path = '/admin'\n{CLOSED}")).replace("'shop'", "'admin'");
+    machine.write("sites.d/shop.toml", &app("shop", port, ""));
+    machine.write("sites.d/admin.toml", &admin.replace("clients", "client"));
+    machine.start("backend", "web").end();
+    let mut web = machine.start("backend", "web");
+    let lb = machine.cluster.balancer("lb", "");
+    lb.wait_ready_backends("blog", 1);
+
+    let at = SocketAddr::from((machine.cluster.ip, 80));
+    let statuses = || ["/", "/admin"].map(|path| http_get(at, "shop.test", path).map_or(0, |(status, _)| status));
+    assert_eq!(statuses(), [503, 503]);
+    web.wait_problem(&["shop.toml", "has changed"]);
+
+    machine.write("sites.d/admin.toml", &admin);
+    machine.expect("reload", 0);
+    eventually("the whole change is applied", || statuses() == [200, 403]);
+
+    // The main file cannot be skipped.
+    web.end();
+    machine.write("scrimp.toml", &main.replace(CLOSED, ""));
+    machine.write("sites.d/admin.toml", "[broken");
+    assert_eq!(machine.spawn("backend", "web").wait_end().code(), Some(78));
 }
 
 #[test]
