@@ -19,7 +19,8 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -75,14 +76,27 @@ impl SavedApp {
     }
 }
 
-/// Reads the configuration of a starting node. Skips the sites whose files have errors: see [`Config::skipped`].
+/// Reads the configuration of a starting node. Skips the sites whose files have errors, or whose port for `files` is
+/// taken: see [`Config::skipped`].
 ///
 /// # Errors
 /// All errors of the configuration, if one of them is not in a site's file. The same holds if the node has no saved
 /// routes, as at its first start, because it then cannot know which requests a skipped site would protect. It also
 /// holds if the main file has changed, and has or had applications.
 pub fn load_for_start(sources: &Sources<'_>, role: Role) -> Result<Config, ConfigErrors> {
-    super::load(sources, Purpose::Run(role)).or_else(|errors| skip_sites(sources, role).ok_or(errors))
+    let config = match super::load(sources, Purpose::Run(role)) {
+        Ok(config) => config,
+        Err(errors) => return skip_sites(sources, role).ok_or(errors),
+    };
+
+    let port_errors = ErrorCollector::default();
+    reject_taken_ports(&config, &port_errors);
+    if port_errors.is_empty() {
+        return Ok(config);
+    }
+
+    // If the site cannot be skipped, the node fails when it opens the port. That is no error of the configuration.
+    Ok(skip_sites(sources, role).unwrap_or(config))
 }
 
 /// Reads the configuration without the sites that have errors. Returns `None` if that is not enough, or not safe.
@@ -150,12 +164,33 @@ fn read_without(
 
     let skipped_sites: Vec<SiteName> = skipped.iter().filter_map(|file| site::name_of(file).ok()).collect();
     reject_claims(&config, saved.apps.iter().filter(|saved| skipped_sites.contains(&saved.site)), &config_errors);
+    reject_taken_ports(&config, &config_errors);
 
     // A broken file has changed too, but only its errors help the user.
     if config_errors.is_empty() {
         reject_changes(&config, saved, &config_errors);
     }
     config_errors.into_result(config)
+}
+
+/// Records an error for each site that has a fixed port for `files` at which another program listens. Any user can bind
+/// that port while the backend is stopped, which must not keep the other sites from starting.
+fn reject_taken_ports(config: &Config, config_errors: &ErrorCollector) {
+    if config.role != Some(Role::Backend) {
+        return;
+    }
+
+    let has_fixed_server = |own: &&AppConfig| own.site.is_some() && own.files.is_some() && !own.has_auto_port;
+    for own in config.apps.iter().filter(has_fixed_server) {
+        let address = SocketAddr::new(own.address.unwrap_or(Ipv4Addr::LOCALHOST.into()), own.app.port.get());
+        let is_taken = TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
+        if is_taken {
+            let name = &own.app.name;
+            let message =
+                format!("another program has {address}, where {name} serves its files: stop it, or use port auto");
+            config_errors.add(position_of(config, own.site.as_ref()), message);
+        }
+    }
 }
 
 /// Records an error for each site of `config` that is new, or has another text than the node has last run.

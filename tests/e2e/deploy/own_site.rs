@@ -413,6 +413,32 @@ fn start_applies_no_half_of_a_change() {
 
 #[test]
 #[ignore = "needs namespaces"]
+fn taken_port_of_files_stops_only_its_site() {
+    let origin = Origin::named("blog");
+    let mut machine = Machine::new("");
+    let port = support::free_port();
+    let directory = machine.cluster.path("public");
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("index.html"), "docs").unwrap();
+    machine.write("sites.d/docs.toml", &app("docs", port, &format!("files = '{}'\n", directory.display())));
+    machine.write("sites.d/blog.toml", &app("blog", origin.port(), ""));
+    machine.start("backend", "web").end();
+
+    let rival = TcpListener::bind(("127.0.0.1", port)).unwrap();
+    let web = machine.start("backend", "web");
+    let lb = machine.cluster.balancer("lb", "");
+    web.wait_problem(&["docs.toml", "another program"]);
+    lb.wait_ready_backends("blog", 1);
+    let at = SocketAddr::from((machine.cluster.ip, 80));
+    assert_eq!(["blog", "docs"].map(|name| status(at, name)), [200, 503]);
+
+    drop(rival);
+    machine.expect("reload", 0);
+    eventually("the files are served", || status(at, "docs") == 200);
+}
+
+#[test]
+#[ignore = "needs namespaces"]
 fn balancer_starts_without_a_broken_site() {
     let origin = Origin::named("other");
     let mut machine = Machine::new(&app("main", origin.port(), ""));
