@@ -12,8 +12,8 @@ const SKIPPED_SITE: Kind = Kind::new("skipped-site", Alerting::Local("site files
 pub(crate) fn update(config: &Config, offering: &Offering) {
     let problems = config.skipped.files.iter().map(|(file, errors)| {
         let errors: Vec<String> = errors.iter().map(ConfigError::to_string).collect();
-        let text = format!("a site is not served, because its file has errors: {}", errors.join("; "));
-        Problem::new(file.display(), text).with_remedy("correct the file, then run `scrimp reload`")
+        let text = format!("the site in {} is not served: {}", file.display(), errors.join("; "));
+        Problem::new(file.display(), text).with_remedy("correct the errors, then run `scrimp reload`")
     });
     SKIPPED_SITE.set(problems);
 

@@ -319,7 +319,7 @@ fn broken_site_stops_no_other_and_opens_nothing() {
     web.end();
     machine.write("sites.d/a-copy.toml", &site("copy", "path = '/admin'\n"));
     let web = machine.start("backend", "web");
-    web.wait_problem(&["a-copy.toml", "is on one route"]);
+    web.wait_problem(&["the site in /etc/scrimp/sites.d/a-copy.toml", "is on one route"]);
     eventually("the old sites are served", || statuses() == [200, 403]);
 }
 
