@@ -8,6 +8,7 @@ use scrimp_judge::{INTERVAL, Judge, PageRequest, WatchReports};
 use scrimp_model::outlier::Findings;
 use scrimp_model::pool::{Endpoint, Pools};
 use scrimp_model::smoke::PageResult;
+use scrimp_report::balancers::Balancers;
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use scrimp_tunnel::Tunnels;
 use tokio::sync::watch;
@@ -17,9 +18,10 @@ use tokio_util::sync::CancellationToken;
 use crate::smoke::{self, Destination};
 
 /// Runs outlier detection on the backends of `pools` until `closed` is cancelled. Publishes its results in `findings`,
-/// and the traffic statistics of recent deploys in `reports`.
+/// and the traffic statistics of recent deploys in `reports`. Reads the open alerts from `balancers`.
 pub async fn run(
     pools: watch::Receiver<Arc<Pools>>,
+    balancers: Balancers,
     findings: watch::Sender<Arc<Findings>>,
     reports: watch::Sender<WatchReports>,
     tunnels: Arc<Tunnels>,
@@ -35,6 +37,10 @@ pub async fn run(
             Some(Ok((request, result))) = in_flight.join_next() => judge.record_result(&request, result, Instant::now()),
             () = tokio::time::sleep(INTERVAL) => {}
             () = closed.cancelled() => return,
+        }
+
+        if let Some(state) = &balancers.own().get().alerts {
+            judge.set_alerts(state.ledger.alerts());
         }
 
         let pools = pools.get();

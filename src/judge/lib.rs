@@ -28,7 +28,7 @@ mod simulation;
 mod suspect;
 pub mod visit;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -36,6 +36,7 @@ use alarm::Alarms;
 use fastrand::Rng;
 use overload::Overloads;
 pub use rules::DEADLINE;
+use scrimp_model::alert::{Alert, Harm, SiteName, Subject};
 use scrimp_model::app::{AppState, Transport};
 use scrimp_model::backend::{Backend, BackendHealth};
 use scrimp_model::deploy::{CheckState, REPORTED_SECTIONS_MAX, TakeoverTraffic};
@@ -94,6 +95,8 @@ pub struct Judge {
     in_flight: BTreeMap<EndpointKey, InFlight>,
     alarms: Alarms,
     overloads: Overloads,
+    /// The sites with an open alert that says that they are failing or stuck.
+    alerted_sites: BTreeSet<SiteName>,
     random: Rng,
     /// The number of calls of `update`. It is the sequence number of the traffic reports that are sent to backends
     /// after a deploy.
@@ -118,6 +121,7 @@ impl Judge {
             in_flight: BTreeMap::new(),
             alarms: Alarms::default(),
             overloads: Overloads::default(),
+            alerted_sites: BTreeSet::new(),
             random: Rng::with_seed(seed),
             updates: 0,
         }
@@ -131,6 +135,16 @@ impl Judge {
         }
     }
 
+    /// Records the cluster's `alerts`. A site that an open alert reports as failing keeps that problem until it passes
+    /// its smoke test. Otherwise a restart, which erases the results of page checks, would look like a recovery.
+    pub fn set_alerts(&mut self, alerts: &[Alert]) {
+        let failing_site = |alert: &Alert| match &alert.subject {
+            Subject::Site(site, Harm::Errors) if !alert.is_over() => Some(site.clone()),
+            _ => None,
+        };
+        self.alerted_sites = alerts.iter().filter_map(failing_site).collect();
+    }
+
     /// Takes the incidents (such as failed or late requests) that the backends of `pools` have had since the last call,
     /// and returns the resulting decisions.
     pub fn update(&mut self, pools: &Pools, now: Instant) -> Decisions {
@@ -138,6 +152,7 @@ impl Judge {
         self.sync_suspects(pools);
         self.take_incidents(pools, now);
 
+        let alerted = self.alerted_backends(pools);
         let mut findings = Findings::default();
         let mut symptoms = Vec::new();
         for (key, suspect) in &mut self.suspects {
@@ -146,6 +161,7 @@ impl Judge {
                 continue;
             };
 
+            suspect.follow_alert(alerted.contains(key), endpoint, now);
             suspect.pages.expire(endpoint.smoke_test.as_deref(), now);
             suspect.advance_check(|check| check.tick(now), now);
             suspect.begin_check(key, |page| find_peer(pools, endpoint, page, &mut self.random, now), now);
@@ -166,6 +182,18 @@ impl Judge {
         }
 
         Decisions { findings, requests: self.start_due_requests(pools, now), reports: self.reports() }
+    }
+
+    /// Returns the backends in use of the sites that an open alert reports as failing.
+    fn alerted_backends(&self, pools: &Pools) -> BTreeSet<EndpointKey> {
+        // Skip formatting the name of each route in the usual case, because this runs several times a second.
+        if self.alerted_sites.is_empty() {
+            return BTreeSet::new();
+        }
+
+        let routes =
+            pools.routes.iter().filter(|route| self.alerted_sites.contains(&SiteName::from(route.site_name())));
+        routes.flat_map(|route| &route.pool.backends).map(|backend| backend.key()).collect()
     }
 
     /// Keeps one [`Suspect`] (the evidence about a backend) for each HTTP endpoint. The evidence is reset when the

@@ -54,19 +54,34 @@ pub(crate) struct Entry {
     /// How often this page has failed a check while no other backend served it either, and the result of the latest
     /// such check.
     failures: Option<(u32, PageResult)>,
+    /// Whether this page of the smoke test counts as failing until a check shows otherwise, because of an open alert.
+    is_presumed_failing: bool,
 }
 
 impl Entry {
     fn new(page: Arc<Page>, reason: Reason, now: Instant) -> Self {
-        Self { page, reason: Some(reason), reported: now, rests_until: now, broken: None, failures: None }
+        Self {
+            page,
+            reason: Some(reason),
+            reported: now,
+            rests_until: now,
+            broken: None,
+            failures: None,
+            is_presumed_failing: false,
+        }
     }
 
     fn symptom(&self) -> Option<Symptom> {
-        let (count, result) = self.failures.as_ref()?;
+        let Some((count, result)) = &self.failures else {
+            let unchecked =
+                || Symptom::SmokeTestFails(format!("GET {} has not been checked since the alert", self.page));
+            return self.is_presumed_failing.then(unchecked);
+        };
+
         let timed_out = matches!(result, PageResult::TimedOut(_));
         let text = format!("GET {} {result}", self.page);
         match (timed_out, self.page.is_smoke_test()) {
-            (false, _) if *count < FAILURES_ALONE => None,
+            (false, _) if *count < FAILURES_ALONE && !self.is_presumed_failing => None,
             (_, false) => Some(Symptom::PageFails(text, PageName::of("GET", &self.page))),
             (false, true) => Some(Symptom::SmokeTestFails(text)),
             (true, true) => Some(Symptom::SmokeTestHangs(text)),
@@ -93,6 +108,22 @@ impl Pages {
         known.reported = now;
         if known.broken.is_none() && known.reason.is_none_or(|other| reason < other) {
             *known = Entry { rests_until: known.rests_until, ..new() };
+        }
+    }
+
+    /// Queues a check of each page of `test`, and reports each as failing until its check ends. Does nothing if a page of
+    /// the test is already reported, because that page is checked until it works.
+    pub(crate) fn presume_failing(&mut self, test: &SmokeTest, now: Instant) {
+        let is_reported = self.0.values().any(|entry| entry.page.is_smoke_test() && entry.symptom().is_some());
+        if is_reported {
+            return;
+        }
+
+        for page in &test.pages {
+            self.add(page, Reason::MustWork, now);
+            if let Some(entry) = self.0.get_mut(&PageKey::of(page)) {
+                entry.is_presumed_failing = true;
+            }
         }
     }
 
@@ -148,11 +179,13 @@ impl Pages {
             Conclusion::Works => {
                 entry.broken = None;
                 entry.failures = None;
+                entry.is_presumed_failing = false;
             }
             Conclusion::Broken(reason) => {
                 let severity = if page.is_smoke_test() { Severity::SmokeTest } else { Severity::Requests };
                 entry.broken.get_or_insert(Outlier { severity, since: now, reason });
                 entry.failures = None;
+                entry.is_presumed_failing = false;
             }
             Conclusion::Fails(result) => {
                 let earlier = entry.failures.as_ref().map_or(0, |(count, _)| *count);
@@ -162,7 +195,8 @@ impl Pages {
         }
 
         entry.rests_until = now + REST;
-        if entry.broken.is_none() && entry.failures.is_none() {
+        let may_fail = entry.broken.is_some() || entry.failures.is_some() || entry.is_presumed_failing;
+        if !may_fail {
             entry.reason = None;
         }
     }

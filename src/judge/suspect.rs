@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
-use scrimp_model::backend::{Incident, IncidentKind, Load, Section};
+use scrimp_model::backend::{BackendHealth, Incident, IncidentKind, Load, Section};
 use scrimp_model::deploy::{CheckState, FaultCounts, TakeoverTraffic};
 use scrimp_model::name::NodeName;
 use scrimp_model::outlier::{Outlier, Severity, Split};
@@ -33,6 +33,8 @@ pub(crate) struct Suspect {
     pub(crate) pages: Pages,
     pub(crate) check: Option<Check>,
     split: Option<SplitState>,
+    /// Whether the open alert of this backend's site has already caused a smoke test.
+    is_tested_for_alert: bool,
 }
 
 #[derive(Debug)]
@@ -58,7 +60,16 @@ impl Suspect {
     pub(crate) fn new(endpoint: &Endpoint, watch: Option<&ProgramPair>, pages: Pages) -> Self {
         let load = Arc::clone(&endpoint.load);
         let node = endpoint.node_name.clone();
-        Self { load, node, watch: watch.cloned(), counts: BTreeMap::new(), pages, check: None, split: None }
+        Self {
+            load,
+            node,
+            watch: watch.cloned(),
+            counts: BTreeMap::new(),
+            pages,
+            check: None,
+            split: None,
+            is_tested_for_alert: false,
+        }
     }
 
     /// Returns whether the evidence collected against this suspected backend still applies to `endpoint`. It does if
@@ -123,6 +134,25 @@ impl Suspect {
             for page in &test.pages {
                 self.pages.add(page, Reason::MustWork, now);
             }
+        }
+    }
+
+    /// Queues one smoke test for each alert that says that this backend's site is failing. `has_alert` says whether such
+    /// an alert is open.
+    pub(crate) fn follow_alert(&mut self, has_alert: bool, endpoint: &Endpoint, now: Instant) {
+        if !has_alert {
+            self.is_tested_for_alert = false;
+            return;
+        }
+
+        // Wait until the backend is healthy. Until then its health is the site's problem, and keeps the alert open.
+        let is_healthy = endpoint.condition.health() == BackendHealth::Healthy;
+        if let Some(test) = &endpoint.smoke_test
+            && is_healthy
+            && !self.is_tested_for_alert
+        {
+            self.pages.presume_failing(test, now);
+            self.is_tested_for_alert = true;
         }
     }
 

@@ -146,7 +146,15 @@ impl Startup {
 
         // Outlier detection needs the results of requests, which scrimp does not see in generate mode.
         if !is_generating {
-            node.spawn(outliers::run(pools.clone(), findings.outliers, findings.watch_reports, tunnels, closed));
+            let balancers = node.balancers.clone();
+            node.spawn(outliers::run(
+                pools.clone(),
+                balancers,
+                findings.outliers,
+                findings.watch_reports,
+                tunnels,
+                closed,
+            ));
         }
     }
 

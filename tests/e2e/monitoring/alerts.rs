@@ -342,6 +342,37 @@ fn ejected_backend_recovers_only_when_it_has_served() {
 }
 
 #[test]
+#[ignore = "slow: a new process holds old alerts back for 11 s"]
+fn failing_smoke_test_recovers_only_when_it_passes() {
+    let site = AlertingCluster::new();
+    let (origin, status) = origin_with_status("GET / ");
+    let mut lb = site.balancer("lb1");
+    let mut backend = site.backend("web1", &origin);
+    lb.wait_ready_backends("web", 1);
+
+    status.store(500, Ordering::SeqCst);
+    site.send_until_told("GET /", WEB, 1, PATIENCE * 2);
+    site.wait_noted(&lb);
+
+    // No visitor comes from here on, so only the balancer's own requests can tell whether the page works.
+    lb.kill();
+    let lb = site.balancer("lb1");
+    lb.wait_problem(&["is failing: GET / returns 500"]);
+
+    backend.end();
+    lb.wait_ready_backends("web", 0);
+    let _backend = site.backend("web1", &origin);
+    lb.wait_ready_backends("web", 1);
+    lb.wait_problem(&["is failing: GET / returns 500"]);
+
+    status.store(200, Ordering::SeqCst);
+    lb.wait_no_problem();
+    until_within("the recovery", PATIENCE * 2, || {
+        site.hook.told(WEB).last().is_some_and(|last| last == "lb1 resolved")
+    });
+}
+
+#[test]
 fn worker_of_another_key_hides_no_dead_worker() {
     let site = AlertingCluster::new();
     let lb = site.balancer("lb1");
