@@ -201,6 +201,11 @@ impl Pages {
         }
     }
 
+    /// Returns whether `page` is reported as failing.
+    pub(crate) fn is_failing(&self, page: &Page) -> bool {
+        self.0.get(&PageKey::of(page)).is_some_and(|entry| *entry.page == *page && entry.symptom().is_some())
+    }
+
     /// Returns the most severe finding of the page checks that have shown the backend to be broken, if any.
     pub(crate) fn outlier(&self) -> Option<&Outlier> {
         self.0.values().filter_map(|entry| entry.broken.as_ref()).min()

@@ -195,7 +195,26 @@ impl Suspect {
         if let Some(conclusion) = self.check.as_mut().and_then(step)
             && let Some(check) = self.check.take()
         {
-            self.pages.conclude(check.page(), conclusion, now);
+            self.conclude(check.page(), conclusion, now);
+        }
+    }
+
+    /// Records the result of a check of `page`. For a visitor's page that is reported as failing, it also updates the
+    /// paths that have worked, which are the evidence for the page's alert.
+    fn conclude(&mut self, page: &Arc<Page>, conclusion: Conclusion, now: Instant) {
+        let has_recovered = matches!(conclusion, Conclusion::Works) && self.pages.is_failing(page);
+        self.pages.conclude(page, conclusion, now);
+
+        let Some(host) = &page.host else { return };
+        let paths = self.load.app().good_paths();
+        let hash = |query: &str| paths.hash(host.as_bytes(), format!("GET {}{query}", page.target).as_bytes());
+
+        if has_recovered {
+            paths.record(hash(""), || true);
+        } else if self.pages.is_failing(page) {
+            // Erase the successes from before the failure. They would resolve the alert when the backend restarts.
+            paths.forget(hash(""));
+            paths.forget(hash("?"));
         }
     }
 

@@ -299,6 +299,8 @@ impl Site<'_> {
         let problem = self.problem(format!("{self} {text}")).with_remedy(remedy);
         match symptom {
             Symptom::PageFails(_, Some(page)) => (kind, problem.awaits(Awaited::Page(page.clone()))),
+            // A page without a name cannot be recognized later, so the best evidence is any response of the site.
+            Symptom::PageFails(_, None) => (kind, problem.awaits(Awaited::Response(self.route.site_name().into()))),
             _ => (kind, problem),
         }
     }

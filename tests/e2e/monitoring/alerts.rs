@@ -373,6 +373,31 @@ fn failing_smoke_test_recovers_only_when_it_passes() {
 }
 
 #[test]
+#[ignore = "slow: a page must fail two checks"]
+fn checked_page_stays_failing_after_a_restart_of_its_backend() {
+    let site = AlertingCluster::new();
+    let (origin, status) = origin_with_status("GET /cart");
+    let lb = site.balancer("lb1");
+    let mut backend = site.backend("web1", &origin);
+    lb.wait_ready_backends("web", 1);
+    (0..5).for_each(|_| send(site.listen, "GET /cart"));
+
+    // The balancer's own check sees the first recovery, without a visitor.
+    status.store(500, Ordering::SeqCst);
+    site.send_until_told("GET /cart", WEB, 1, PATIENCE * 2);
+    status.store(200, Ordering::SeqCst);
+    site.hook.expect(WEB, &["lb1 problem", "lb1 resolved"]);
+
+    status.store(500, Ordering::SeqCst);
+    site.send_until_told("GET /cart", WEB, 3, PATIENCE * 2);
+    backend.end();
+    lb.wait_ready_backends("web", 0);
+    let _backend = site.backend("web1", &origin);
+    lb.wait_ready_backends("web", 1);
+    lb.wait_problem(&["is still open: GET shop.test/cart has not worked since"]);
+}
+
+#[test]
 fn worker_of_another_key_hides_no_dead_worker() {
     let site = AlertingCluster::new();
     let lb = site.balancer("lb1");
