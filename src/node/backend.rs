@@ -231,6 +231,7 @@ impl Backend {
             read: program_reader(Arc::clone(&read_config), config_in_use.subscribe()),
             stopping: node.stopping.clone(),
             restart_lock: Arc::default(),
+            state: node.config.state.clone(),
         };
         let (restarts, restart_requests) = mpsc::channel(offering::REQUESTS_MAX);
         let mut programs = Programs::new(shared, launcher, restart_requests);

@@ -4,6 +4,7 @@
 //! A program without applications is a worker. Two copies of a worker or of a database never run at the same time.
 
 pub mod cohort;
+mod failing;
 mod gap;
 mod restart;
 
@@ -25,6 +26,7 @@ use scrimp_report::events::EventLog;
 use scrimp_report::requests::BackendReply;
 use scrimp_report::{ProgramReport, ProgramState};
 use scrimp_sys::procfs::Process;
+use scrimp_sys::state_file::StateDirectory;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
@@ -33,6 +35,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use self::failing::FailingMark;
 use self::gap::Gap;
 use crate::process::{self, CommandError, Launcher, Program};
 
@@ -70,6 +73,8 @@ pub struct Shared {
     /// Held by the restart in progress. Running one restart at a time limits the memory that is needed while an old and
     /// a new process overlap.
     pub restart_lock: Arc<Mutex<()>>,
+    /// The directory that keeps the marks of failing workers across restarts.
+    pub state: StateDirectory,
 }
 
 /// Supervises one program.
@@ -86,6 +91,8 @@ pub(crate) struct ProgramSupervisor {
     program: Option<Program>,
     /// While the program is down, the time of its next start. While it runs, the time at which it counts as stable.
     due: Option<Instant>,
+    /// Set from the time at which a worker keeps exiting until it has run for [`WORKER_STABLE_AFTER`].
+    failing: FailingMark,
     pub(crate) report: watch::Sender<ProgramReport>,
     /// The old process, kept for a rollback until its replacement has passed the trial period after a restart.
     previous: Option<Program>,
@@ -145,6 +152,7 @@ impl ProgramSupervisor {
     pub(crate) fn new(shared: Shared, launcher: Arc<Launcher>, config: ProgramConfig, policy: RestartPolicy) -> Self {
         let name = config.name.to_string();
         let command = config.process.executable().display().to_string();
+        let failing = FailingMark::load(&shared.state, &config.name);
 
         Self {
             shared,
@@ -154,6 +162,7 @@ impl ProgramSupervisor {
             policy,
             program: None,
             due: None,
+            failing,
             report: watch::Sender::new(ProgramReport { name, command, ..ProgramReport::default() }),
             previous: None,
             survivor: None,
@@ -235,6 +244,7 @@ impl ProgramSupervisor {
         let mut offered = self.shared.offering.offered();
 
         let reason = loop {
+            self.track_failing();
             self.offer_worker().await;
 
             tokio::select! {
@@ -252,6 +262,10 @@ impl ProgramSupervisor {
                 Ok(()) = offered.changed() => {}
             }
         };
+
+        if matches!(reason, Some(StopReason::Removed { .. })) {
+            self.failing.clear();
+        }
 
         drop(requests);
         self.finish(reason).await.unwrap_or(last_status)
@@ -359,16 +373,26 @@ impl ProgramSupervisor {
         status
     }
 
+    /// Marks a worker that keeps exiting, and starts the timer that clears the mark.
+    fn track_failing(&mut self) {
+        let keeps_exiting = self.report.get().restarts >= FAILING_RESTARTS;
+        if keeps_exiting && self.is_worker() {
+            self.failing.set();
+        }
+
+        // The first start and a deploy set no timer, but a marked worker must still prove that it is stable.
+        let is_unproven = self.failing.is_set() && self.program.is_some();
+        if is_unproven && self.due.is_none() {
+            self.due = Some(Instant::now() + self.stable_after());
+        }
+    }
+
     /// Lists the program in this node's offer if it is a worker that has been started, and removes it otherwise.
     async fn offer_worker(&self) {
-        let ProgramReport { release, restarts, pid, failure, .. } = self.report.get();
+        let ProgramReport { release, pid, failure, .. } = self.report.get();
         let was_started = pid.is_some() || failure.is_some();
-        let worker = Worker {
-            name: self.name(),
-            site: self.config.get().site,
-            release,
-            is_failing: restarts >= FAILING_RESTARTS,
-        };
+        let worker =
+            Worker { name: self.name(), site: self.config.get().site, release, is_failing: self.failing.is_set() };
 
         self.shared.offering.set_worker(&self.name(), (was_started && self.is_worker()).then_some(worker)).await;
     }
@@ -471,6 +495,7 @@ impl ProgramSupervisor {
     fn handle_due(&mut self) {
         if self.program.is_some() {
             self.forget_failures();
+            self.failing.clear();
             return;
         }
 

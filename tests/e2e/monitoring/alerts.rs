@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use support::node::{Cluster, Node, Successor, http_get, run};
@@ -395,6 +395,24 @@ fn checked_page_stays_failing_after_a_restart_of_its_backend() {
     let _backend = site.backend("web1", &origin);
     lb.wait_ready_backends("web", 1);
     lb.wait_problem(&["is still open: GET shop.test/cart has not worked since"]);
+}
+
+#[test]
+#[ignore = "slow: a worker must exit several times, and then run for a minute"]
+fn failing_worker_recovers_only_after_a_minute_without_an_exit() {
+    let site = AlertingCluster::new();
+    let lb = site.balancer("lb1");
+    let mut backend = site.cluster.start("backend", "web1", "[[program]]\nname = 'mail'\ncommand = ['false']\n", &[]);
+    site.hook.expect("worker mail of web1", &["lb1 problem"]);
+    backend.end();
+    wait_for_worker(&lb, &["left"]);
+
+    let restarted = Instant::now();
+    let _backend = site.cluster.start("backend", "web1", WORKER, &[]);
+    let stable_after = Duration::from_mins(1);
+    let is_resolved = || site.hook.told("worker mail of web1").iter().any(|message| message == "lb1 resolved");
+    until_within("the recovery", stable_after + PATIENCE * 2, is_resolved);
+    assert!(restarted.elapsed() >= stable_after, "resolved after {:?}", restarted.elapsed());
 }
 
 #[test]
