@@ -87,11 +87,12 @@ pub(crate) fn collect(
     all
 }
 
-/// Returns how many responses other than 5xx this process has got from `app` on `node`. `None` if that does not offer it.
+/// Returns how many responses below 400 this process has got from `app` on `node`. `None` if that does not offer it.
 fn count_served(app: &AppName, node: &NodeName, pools: &Pools) -> Option<u64> {
     let count = |endpoint: &Endpoint| {
-        let [others @ .., _server_errors] = endpoint.load.responses.by_class();
-        others.iter().sum::<u64>()
+        // A broken application still returns 404 for an unknown path, so a client error proves no recovery.
+        let [successes @ .., _client_errors, _server_errors] = endpoint.load.responses.by_class();
+        successes.iter().sum::<u64>()
     };
 
     let offered = pools.endpoints.iter().filter(|((name, _), endpoint)| name == app && endpoint.node_name == *node);

@@ -336,6 +336,12 @@ fn ejected_backend_recovers_only_when_it_has_served() {
     lb.wait_ready_backends("web", 2);
     lb.wait_problem(&["is still open: web of web2"]);
 
+    // A 404 is no recovery. Wait for longer than a new process holds old alerts back, plus the setting `after`.
+    status.store(404, Ordering::SeqCst);
+    (0..50).for_each(|_| send(site.listen, "GET /favicon.ico"));
+    std::thread::sleep(Duration::from_secs(15));
+    assert_eq!(site.hook.told("backend web of web2"), ["lb1 problem"]);
+
     status.store(200, Ordering::SeqCst);
     site.send_until_told("GET /", "backend web of web2", 2, PATIENCE * 2);
     site.hook.expect("backend web of web2", &["lb1 problem", "lb1 resolved"]);
