@@ -169,10 +169,6 @@ pub(super) fn run_phases<S: Server>(
         #[cfg(test)]
         assert!(request.path().as_deref() != Some(PANIC_PATH), "a test wants this panic");
 
-        if must_yield {
-            tokio::task::yield_now().await;
-        }
-
         // This is a labeled block and not a separate `async fn`, because a nested future would add to the cost of every
         // request.
         let forwarded = 'forward: {
@@ -207,6 +203,12 @@ pub(super) fn run_phases<S: Server>(
                     break 'forward result;
                 }
                 request.finish_body();
+            }
+
+            // Wait for the site's turn only after the body has left the read buffer. Otherwise a burst of uploads would
+            // hold hundreds of read buffers in the queue, and the allocator cannot reuse their pages for other sizes.
+            if must_yield {
+                tokio::task::yield_now().await;
             }
 
             // 6. Get a response. Discard the route if the pools have changed while the request waited for its body.
