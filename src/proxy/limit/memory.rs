@@ -174,6 +174,11 @@ impl Budget {
             if let Some(first) = evicted.first() {
                 self.counters.memory_evictions.add(evicted.len() as u64);
                 *last = Some(Eviction { at: Instant::now(), network: first.network });
+                drop(last);
+
+                // Return the pages that earlier evictions have freed to the kernel. The allocator would keep them for
+                // at least 1 s, and meanwhile take new pages for blocks of other sizes.
+                mimalloc::collect(true);
                 return false;
             }
         }
