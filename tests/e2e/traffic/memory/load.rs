@@ -80,10 +80,8 @@ fn withstand<T>(site: &AttackedSite, attack: impl FnOnce() -> T, visit: impl Fn(
     let (peak, after) = (site.final_peak_bytes(), visit());
     println!("resident: {before} bytes at first, {peak} at most; {}", site.lb.json("/v1/status")["memory"]);
     // Allow a margin: the allocator has an overhead, and workers keep some buffers. With a budget of 128 MiB and the 17
-    // MB of an idle release build, the limit is 195 MB. A small budget needs a wider margin: the peak of a short burst
-    // varies by over 10 MiB with the order in which the connections get their turns.
-    let margin = budget() / 4 + short_or_full(20, 10) * MIB;
-    assert!(peak - before <= budget() + margin, "the attack has taken {} MiB", (peak - before) / MIB);
+    // MB of an idle release build, the limit is 195 MB.
+    assert!(peak - before <= budget() / 4 * 5 + 10 * MIB, "the attack has taken {} MiB", (peak - before) / MIB);
     promise::at_most("resident memory at its peak", peak as f64 / 1e6, 200.0, "MB");
     println!("while the attack arrives, a visitor is served in {:?}", during.unwrap());
     promise::time(
