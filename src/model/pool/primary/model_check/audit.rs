@@ -30,6 +30,9 @@ pub(super) struct Audit {
     /// Whether the history has one of the causes of exemption 2: `--force`, a plain `scrimp undrain`, a machine that
     /// has lost its state, or a second choice by a balancer without state.
     pub(super) may_hide_move: bool,
+    /// Whether the last choice has a lower term than the move before it, because its balancer and its machine have both
+    /// lost their state.
+    has_lost_term: bool,
     /// For each balancer, whether it could not reach the other one, and has not caught up since.
     pub(super) is_apart: [bool; BALANCERS],
     /// For each balancer, whether the machine with the newest data has shown it that its choice is outdated.
@@ -106,6 +109,7 @@ impl Cluster {
         {
             let has_no_state = self.balancers[balancer].decision.term == 0;
             self.audit.may_hide_move |= has_no_state && self.audit.last_choice.1.is_some();
+            self.audit.has_lost_term = has_no_state && decision.term < self.audit.last_choice.0;
 
             self.audit_machine(balancer, machine);
             self.audit.last_choice = choice;
@@ -183,7 +187,11 @@ impl Cluster {
             self.knows_last_choice(balancer) || (can_ask_peer && self.knows_last_choice(1 - balancer));
         let is_move_unknown = !does_balancer_know && !has_machine_told && !has_newest_told;
 
-        self.conclude(if is_move_unknown && self.audit.may_hide_move { Outcome::Exempt } else { Outcome::OldData });
+        // Exemption 2 also holds if the term of the move is lost, so that an earlier one has overruled it.
+        let is_move_lost = self.audit.has_lost_term && self.audit.has_forked;
+
+        let is_exempt = (is_move_unknown && self.audit.may_hide_move) || is_move_lost;
+        self.conclude(if is_exempt { Outcome::Exempt } else { Outcome::OldData });
     }
 
     /// Audits the offers that `balancer` has just got, before it decides.
