@@ -27,8 +27,8 @@ pub(super) struct Audit {
     has_forked: bool,
     /// For each machine, whether a `scrimp undrain NAME` there can still take effect.
     pub(super) has_command: [bool; MACHINES],
-    /// Whether the history has one of the causes of exemption 2: `--force`, a plain `scrimp undrain`, a machine that
-    /// has lost its state, or a second choice by a balancer without state.
+    /// Whether the history has one of the causes of exemption 2: `--force`, a plain `scrimp undrain`, lost state, or
+    /// a second choice by a new balancer.
     pub(super) may_hide_move: bool,
     /// Whether the last choice has a lower term than the move before it, because its balancer and its machine have both
     /// lost their state.
@@ -134,8 +134,9 @@ impl Cluster {
             if let Some(machine) = machine
                 && self.audit.newest != Some(machine)
             {
-                // Exemption 1: after a partition, a balancer uses a standby until its new offer arrives.
-                if are_apart && self.machines[machine].offer.standby_term.is_some() {
+                // Exemption 1: after a partition, a balancer uses the old machine until its new offer arrives.
+                let offer = self.machines[machine].offer;
+                if are_apart && (offer.standby_term.is_some() || offer.is_drained) {
                     return self.conclude(Outcome::Exempt);
                 }
 
@@ -175,8 +176,8 @@ impl Cluster {
         }
 
         // Exemption 2: the balancer has heard of the move from neither machine, and no running balancer knows it. A
-        // balancer does not count while it is out of reach, or has just returned and is still taken for down. Stops,
-        // crashes and partitions alone are no excuse.
+        // balancer does not count while it is out of reach, or has just returned and is still taken for down. Stops
+        // and crashes alone are no excuse.
         let offer = self.balancers[balancer].inputs.offers[machine];
         let has_machine_told = offer.is_some_and(|offer| offer.knows_move && !offer.is_down);
         let has_newest_told = self.audit.has_newest_told[balancer] || self.sees_later_term(balancer);

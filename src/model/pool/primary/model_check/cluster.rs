@@ -374,10 +374,12 @@ impl Cluster {
 }
 
 impl Action {
-    /// Whether the old machine can afterwards offer the database without a record of the move. Otherwise it is drained
-    /// or a standby, and remembers that.
+    /// Whether a record of a move can be missing afterwards. Otherwise the old machine is drained or a standby, and
+    /// remembers that.
     fn can_hide_move(self) -> bool {
-        matches!(self, Self::Undrain(_, Promotion::None | Promotion::Forced) | Self::LoseState(_))
+        let loses_state =
+            matches!(self, Self::LoseState(_) | Self::BalancerLosesState(_) | Self::BalancerGetsOldState(_));
+        loses_state || matches!(self, Self::Undrain(_, Promotion::None | Promotion::Forced))
     }
 
     fn is_event(self) -> bool {
