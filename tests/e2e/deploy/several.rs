@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use support::node::{Cluster, Node, Successor, http_get, run};
 use support::recorder::Recorder;
-use support::{Site, eventually, promise, require, until_within};
+use support::{PATIENCE, Site, eventually, promise, require, until_within};
 
 /// A server that responds with the variable `NAME`, at `/slow` only once the file `go` exists. On SIGTERM it writes the
 /// file `NAME.stopped`.
@@ -162,6 +162,7 @@ fn worker_finishes_its_job_and_never_runs_twice() {
 }
 
 #[test]
+#[ignore = "slow: the repaired worker must run for a minute"]
 fn worker_that_keeps_exiting_causes_an_alert() {
     let hook = Recorder::named("hook");
     let site = site(&format!("[lb.alerts]\nwebhook = 'http://{}/'\nafter = '1s'", hook.address));
@@ -172,6 +173,11 @@ fn worker_that_keeps_exiting_causes_an_alert() {
     backend.expect("status", 3, &["jobs (sh), ", "last exit status 3"]);
     fs::write(site.cluster.path("work/go"), "").unwrap();
     backend.expect("restart", 0, &[]);
+
+    // The restart itself proves no recovery, because the worker may exit only after its trial.
+    assert!(site.lb.problems().contains("keeps exiting"));
+    let timeout = Duration::from_mins(1) + PATIENCE;
+    until_within("the worker is stable", timeout, || !site.lb.problems().contains("keeps exiting"));
     site.lb.wait_no_problem();
 }
 
