@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::Command;
 
-use support::node::{Cluster, Node, http_get};
+use support::node::{Cluster, Node, http_get, receive};
 use support::recorder::{Recorder, Step};
 use support::{Origin, PATIENCE, Wire, eventually, eventually_within, ok, require};
 
@@ -328,9 +328,11 @@ fn broken_site_stops_no_other_and_opens_nothing() {
 fn skipped_site_changes_no_setting_of_its_routes() {
     let origin = Origin::named("shop");
     let port = origin.port();
+    let raw = Origin::start(|stream| Wire::new(stream).send("secret"));
     let mut machine = Machine::new("");
     let at = machine.cluster.listen();
-    let shared = format!("[[app]]\nname = 'raw'\nprotocol = 'tcp'\nport = {port}\nlisten = {}\n{CLOSED}", at.port());
+    let shared =
+        format!("[[app]]\nname = 'raw'\nprotocol = 'tcp'\nport = {}\nlisten = {}\n{CLOSED}", raw.port(), at.port());
     machine.write("sites.d/shop.toml", &(shared.clone() + &app("shop", port, CLOSED)));
     machine.write("sites.d/blog.toml", &app("blog", port, ""));
 
@@ -340,14 +342,14 @@ fn skipped_site_changes_no_setting_of_its_routes() {
     lb.wait_ready_backends("raw", 2);
     lb.wait_ready_backends("shop", 1);
 
-    web.end();
+    web.kill();
     lb.wait_ready_backends("blog", 0);
     machine.edit("sites.d/shop.toml", |text| text + "unknown = 1\n");
     let _web = machine.start("backend", "web");
     lb.wait_ready_backends("blog", 1);
 
     // The default of `clients` would admit this test to both applications.
-    assert!(http_get(at, "raw.test", "/").is_err());
+    assert_eq!(receive(at).unwrap_or_default(), "");
     assert_eq!(status(SocketAddr::new(at.ip(), 80), "shop"), 403);
 }
 
