@@ -27,8 +27,8 @@ pub(super) struct Audit {
     has_forked: bool,
     /// For each machine, whether a `scrimp undrain NAME` there can still take effect.
     pub(super) has_command: [bool; MACHINES],
-    /// Whether the history has one of the causes of exemption 2: `--force`, a plain `scrimp undrain`, lost state, or
-    /// a second choice by a new balancer.
+    /// Whether the history has one of the causes of exemption 2: `--force`, the end of a drain, lost state, or a
+    /// second choice by a new balancer.
     pub(super) may_hide_move: bool,
     /// Whether the last choice has a lower term than the move before it, because its balancer and its machine have both
     /// lost their state.

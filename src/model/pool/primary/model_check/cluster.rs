@@ -240,7 +240,19 @@ impl Cluster {
         panic!("the nodes never come to rest: {self:?}");
     }
 
+    /// Whether the record of a move can be missing after `action`. Otherwise the old machine is drained or a standby, and
+    /// remembers that.
+    fn can_hide_move(&self, action: Action) -> bool {
+        match action {
+            Action::Undrain(at, promotion) => self.machines[at].offer.is_drained || promotion == Promotion::Forced,
+            Action::LoseState(_) | Action::BalancerLosesState(_) | Action::BalancerGetsOldState(_) => true,
+            _ => false,
+        }
+    }
+
     pub(super) fn apply(&mut self, action: Action, rules: &Rules) {
+        self.audit.may_hide_move |= self.can_hide_move(action);
+
         match action {
             Action::Drain(at) => self.machines[at].offer.is_drained = true,
             Action::Undrain(at, promotion) => {
@@ -286,7 +298,6 @@ impl Cluster {
         }
 
         self.events += u8::from(action.is_event());
-        self.audit.may_hide_move |= action.can_hide_move();
         self.audit_connections();
     }
 
@@ -374,14 +385,6 @@ impl Cluster {
 }
 
 impl Action {
-    /// Whether a record of a move can be missing afterwards. Otherwise the old machine is drained or a standby, and
-    /// remembers that.
-    fn can_hide_move(self) -> bool {
-        let loses_state =
-            matches!(self, Self::LoseState(_) | Self::BalancerLosesState(_) | Self::BalancerGetsOldState(_));
-        loses_state || matches!(self, Self::Undrain(_, Promotion::None | Promotion::Forced))
-    }
-
     fn is_event(self) -> bool {
         !matches!(
             self,
