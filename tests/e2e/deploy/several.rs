@@ -62,9 +62,7 @@ fn get(site: &Site, name: &str, path: &str) -> Option<(u16, String)> {
 
 fn wait_until_served(site: &Site, name: &str) {
     // Allow extra time: starting npm takes over a second of CPU time.
-    until_within(&format!("{name} is served"), 3 * support::PATIENCE, || {
-        get(site, name, "/") == Some((200, name.to_owned()))
-    });
+    until_within(&format!("{name} is served"), 3 * PATIENCE, || get(site, name, "/") == Some((200, name.to_owned())));
 }
 
 fn program(node: &Node, name: &str) -> Value {
@@ -316,7 +314,7 @@ fn upgrade_of_the_only_backend_keeps_its_program_and_fails_no_request() {
             backend.wait_problem(&["could not replace this process"]);
             fs::write(&backend.config, &config).unwrap();
             let mut successor = Successor::alongside(&backend);
-            until_within("the new process answers", support::PATIENCE, || {
+            until_within("the new process answers", PATIENCE, || {
                 backend.json("/v1/status")["old_launcher"].is_string()
             });
             successor.upgrade(&backend);

@@ -380,7 +380,7 @@ fn failing_smoke_test_recovers_only_when_it_passes() {
 
 #[test]
 #[ignore = "slow: a page must fail two checks"]
-fn checked_page_stays_failing_after_a_restart_of_its_backend() {
+fn checked_page_stays_failing_when_its_backend_is_replaced() {
     let site = AlertingCluster::new();
     let (origin, status) = origin_with_status("GET /cart");
     let lb = site.balancer("lb1");
@@ -396,10 +396,13 @@ fn checked_page_stays_failing_after_a_restart_of_its_backend() {
 
     status.store(500, Ordering::SeqCst);
     site.send_until_told("GET /cart", WEB, 3, PATIENCE * 2);
+
+    // The site is never without a backend, so the balancer keeps its list of the paths that have worked.
+    let (other_origin, other_status) = origin_with_status("GET /cart");
+    other_status.store(500, Ordering::SeqCst);
+    let _replacement = site.backend("web2", &other_origin);
+    lb.wait_ready_backends("web", 2);
     backend.end();
-    lb.wait_ready_backends("web", 0);
-    let _backend = site.backend("web1", &origin);
-    lb.wait_ready_backends("web", 1);
     lb.wait_problem(&["is still open: GET shop.test/cart has not worked since"]);
 }
 
