@@ -171,8 +171,8 @@ fn check_status(world: &World, machine: &Machine, status: &Value) -> Vec<Violati
 /// Whether `text` is about a state file that a fault has truncated. That rightly stays a problem until a person deletes
 /// the saved copy. Several patterns are needed, because a long alert is cut off before the name of that copy.
 fn is_about_cut_state(world: &World, text: &str) -> bool {
-    world.history.has(Action::Fault(Fault::RebootWithCutState))
-        && [".unreadable", "/unreadable-", " was unreadable: "].iter().any(|mark| text.contains(mark))
+    let marks = [".unreadable", "/unreadable-", " was unreadable: ", "/state is unreadable: "];
+    world.history.has(Action::Fault(Fault::RebootWithCutState)) && marks.iter().any(|mark| text.contains(mark))
 }
 
 fn check_dns(world: &World, statuses: &[(&Machine, Value)]) -> Option<Violation> {
