@@ -197,7 +197,7 @@ impl Election {
 
         let has_command = offer.is_some_and(Candidate::has_command);
         if has_command && !self.has_applied_command {
-            term = self.next_term().max(term).max(now);
+            term = term.max(now).max(self.claimed_term);
         }
         self.has_applied_command = has_command;
 
@@ -205,11 +205,6 @@ impl Election {
             self.term = term;
             self.is_confirmed = false;
         }
-    }
-
-    /// Returns the lowest term that follows the current one, and is not earlier than another machine's claim.
-    fn next_term(&self) -> u64 {
-        self.term.saturating_add(1).max(self.claimed_term)
     }
 
     /// Whether all running balancers have the term and the vote of this one.
@@ -220,7 +215,7 @@ impl Election {
     /// Starts the next term, in which the machine of this balancer's vote is the primary.
     fn begin_term(&mut self) {
         *self = Self {
-            term: self.next_term(),
+            term: self.term.saturating_add(1).max(self.claimed_term),
             primary: self.vote.clone(),
             vote: self.vote.clone(),
             is_shared: self.is_shared,
