@@ -193,7 +193,7 @@ pub enum Awaited {
     Balancer(NodeName),
     /// A balancer runs that would find the problem: this one, which has found it, or another that has, or a new one.
     Observer(NodeName),
-    /// The application on this machine has sent a response other than 5xx, or the machine no longer offers it.
+    /// The application on this machine has sent a response below 400, or the machine no longer offers it.
     Served(AppName, NodeName),
     /// A balancer that has seen problems without room in the ledger sees no more of them. Holds the subjects that the
     /// alert has reported.
