@@ -152,7 +152,9 @@ pub(super) fn explain(sources: &Sources, method: &str, target: &Target) -> Optio
 
             let next = next_backend(&pool);
             view.notes.extend(match &pool.rules {
-                Some(table) => rules::notes(&pools, table, method, target, merge_first_slashes(&target.path), next),
+                Some(table) => {
+                    rules::notes(&pools, &pool, table, method, target, merge_first_slashes(&target.path), next)
+                }
                 None => vec![next],
             });
 

@@ -208,8 +208,8 @@ SPEC is NAME:PORT[/PROTOCOL][,key=value]...
   cache      how long balancers reuse a page for anonymous visitors, such as 10s
              (default: off)
   cache-ignore
-             a cookie or request header that makes no page personal, such as
-             _ga*; repeatable
+             a cookie, request header or query parameter that changes no page,
+             such as _ga* or ?fbclid; repeatable
   max-body   largest request body, such as 25MB (default: off)
   response-timeout
              how long balancers wait for a response, such as 2m

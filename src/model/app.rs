@@ -13,7 +13,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-pub use cache::{CACHE_TIME_MAX, IgnoredName};
+pub use cache::{CACHE_TIME_MAX, IgnoredName, without_ignored_parameters};
 pub use clients::{ClientRange, Clients, PRIVATE_NETWORKS};
 use encoding::EncodedApp;
 pub use encoding::RawField;

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use scrimp_model::app::{Case, FixedHeader, LoginServer, Place, RateLimit, RuleTable};
+use scrimp_model::app::{Case, FixedHeader, LoginServer, Place, RateLimit, RuleTable, without_ignored_parameters};
 use scrimp_model::path::RequestPath;
-use scrimp_model::pool::Pools;
+use scrimp_model::pool::{Pool, Pools};
 
 use super::Target;
 
@@ -13,12 +13,16 @@ use super::Target;
 /// routes it. The first sentence is `next_backend`, unless a rule responds before the request reaches a backend.
 pub(super) fn notes(
     pools: &Pools,
+    pool: &Pool,
     rules: &RuleTable,
     method: &str,
     target: &Target,
     path: &str,
     next_backend: String,
 ) -> Vec<String> {
+    let cached_target = without_ignored_parameters(path.as_bytes(), &pool.settings.cache_ignore);
+    let has_ignored_parameters = cached_target.len() < path.len();
+
     let path = &RequestPath::read(path);
     let found = rules.find(method, path, false);
     let guard = found.guard;
@@ -66,7 +70,14 @@ pub(super) fn notes(
             add("max-body", format!("allows {}; larger bodies get 413", size(bytes.get())));
         }
         if let Some(time) = values.cache {
-            add("cache", cache(time, method, guard.users.is_some() || guard.auth.is_some()));
+            let needs_login = guard.users.is_some() || guard.auth.is_some();
+            add("cache", cache(time, method, needs_login));
+
+            let may_be_anonymous = !needs_login && matches!(method, "GET" | "HEAD");
+            if may_be_anonymous && has_ignored_parameters {
+                let cached_target = String::from_utf8_lossy(&cached_target);
+                add("cache-ignore", format!("shortens an anonymous request to {cached_target}"));
+            }
         }
 
         if rules.strip_path

@@ -39,6 +39,13 @@ const ANONYMOUS: [&str; 18] = [
     "if-modified-since",
 ];
 
+/// The headers that are removed from an anonymous request, before `Vary` and the backend see them.
+///
+/// `Cookie` has only ignored cookies then. Without them, a login cookie that is ignored by mistake cannot make the page
+/// personal. The other headers mark a browser's prefetch. A backend may decline a prefetch with an empty page, which the
+/// cache would then send to all visitors.
+pub(crate) const WITHHELD: [&str; 5] = ["cookie", "sec-purpose", "sec-speculation-tags", "purpose", "x-moz"];
+
 const ANONYMOUS_PREFIXES: [&str; 3] = ["accept-", "sec-fetch-", "sec-ch-"];
 
 /// Prefixes of the media types that are stored even if the response specifies no lifetime. Plain JSON is not among
@@ -90,6 +97,12 @@ pub(crate) fn find_personal<'a>(
 fn is_anonymous(name: &[u8]) -> bool {
     ANONYMOUS.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
         || ANONYMOUS_PREFIXES.iter().any(|prefix| begins_with(name, prefix))
+        || is_withheld(name)
+}
+
+/// Whether the header with this name is one of [`WITHHELD`].
+pub(crate) fn is_withheld(name: &[u8]) -> bool {
+    WITHHELD.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
 }
 
 /// Returns the name of the cookie in a `name=value` pair, or `None` if the cache ignores that cookie.

@@ -13,6 +13,7 @@
 mod deliver;
 mod fetch;
 
+use std::borrow::Cow;
 use std::future::poll_fn;
 use std::ops::ControlFlow::Break;
 use std::rc::Rc;
@@ -21,6 +22,7 @@ use std::time::Duration;
 
 use deliver::Recipient;
 pub(super) use fetch::Fetch;
+use scrimp_model::app::without_ignored_parameters;
 use scrimp_model::backend::Backend;
 use scrimp_model::pool::Pool;
 use scrimp_report::CacheResult;
@@ -37,7 +39,7 @@ use crate::forward::{Outcome, retry};
 use crate::http::head::ResponseHead;
 use crate::http::names::is_token_byte;
 use crate::http::page::Page;
-use crate::http::request::Request;
+use crate::http::request::{HeadEdit, Request};
 use crate::rules::{self, AppRules};
 
 /// How long a request waits for another request's fetch if a stale response is available.
@@ -96,6 +98,15 @@ pub(super) fn fetch_of(request: &Request) -> Option<&Fetch> {
     }
 }
 
+/// Removes the cookies, the prefetch headers and the ignored query parameters from a request that fills the cache. Does
+/// nothing for other requests. Call it after the backend is chosen, because sticky sessions need their cookie.
+pub(super) fn remove_ignored(request: &mut Request) {
+    let Some(fetch) = fetch_of(request) else { return };
+
+    let query = fetch.query().to_vec();
+    request.edit_head(&HeadEdit { query: Some(&query), removed: &policy::WITHHELD, ..HeadEdit::default() });
+}
+
 /// Like [`retry::until_response`], but serves the request from the cache if possible.
 pub(super) async fn respond<S: Server>(
     client: &Client,
@@ -109,7 +120,7 @@ pub(super) async fn respond<S: Server>(
         return Ok(Outcome::OwnResponse(response));
     }
 
-    let headers: Vec<RequestHeader<'_>> = request.headers().collect();
+    let mut headers: Vec<RequestHeader<'_>> = request.headers().collect();
     let key = key(client, request, &headers, &pool);
     let mut status = None;
 
@@ -117,6 +128,12 @@ pub(super) async fn respond<S: Server>(
         let foreign = headers.iter().copied().filter(|header| !policy::is_own_origin(*header, request.authority()));
         let personal = policy::find_personal(foreign, &pool.settings.cache_ignore);
         let bypass_reason = bypass_reason(client, request, &pool);
+
+        // Only an anonymous request loses its cookies. With `Vary: Cookie`, a logged-in user would otherwise get the
+        // page for anonymous visitors.
+        if personal.is_none() {
+            headers.retain(|(name, _)| !policy::is_withheld(name));
+        }
 
         // A request with cookies may get a cached response too, but only one that is marked as public.
         if bypass_reason.is_none()
@@ -156,7 +173,7 @@ async fn miss<S: Server>(
     let Recipient { client, limit, .. } = *recipient;
     let cache = &client.worker.shared.cache;
     let began = Instant::now();
-    let headers: Vec<RequestHeader<'_>> = request.headers().collect();
+    let headers: Vec<RequestHeader<'_>> = request.headers().filter(|(name, _)| !policy::is_withheld(name)).collect();
     let find_stale = || cache.find(key, &headers).filter(|cached| cached.allows_stale(limit));
     let is_unavailable = pool.is_last_resort || pool.backends.is_empty() || pool.are_backends_full();
     let mut may_wait = !limit.is_zero();
@@ -175,7 +192,7 @@ async fn miss<S: Server>(
                     Some(fill)
                 };
 
-                let fetch = Fetch::new(recipient, pool, &headers, fill, find_stale());
+                let fetch = Fetch::new(recipient, pool, &target(request, pool), &headers, fill, find_stale());
                 begin_forwarding(request, Forwarding::Fetch(Rc::clone(&fetch)));
                 let stale_at = if is_unavailable { began } else { began + LONG_WAIT };
                 return Box::pin(fetch.run(recipient, others, server, request, pool, stale_at)).await;
@@ -212,10 +229,9 @@ async fn miss<S: Server>(
 /// Returns the cache key of a request's URL. It includes `X-Forwarded-Proto` and `X-Forwarded-Host`, because a trusted
 /// proxy may pass on forged values, which must not poison the responses for other clients.
 fn key(client: &Client, request: &Request, headers: &[RequestHeader<'_>], pool: &Pool) -> Vec<u8> {
-    let (_, line) = request.host_and_line().unwrap_or_default();
-    let target = &line[request.method().map_or(0, <[u8]>::len)..];
+    let target = target(request, pool);
     let forwarded = headers.iter().filter(|(name, _)| matches!(*name, b"x-forwarded-proto" | b"x-forwarded-host"));
-    let parts = [pool.app.as_str().as_bytes(), request.authority().unwrap_or_default(), target];
+    let parts = [pool.app.as_str().as_bytes(), request.authority().unwrap_or_default(), &target[..]];
 
     let mut key = Vec::with_capacity(128);
     key.extend(client.port.get().to_be_bytes());
@@ -224,6 +240,13 @@ fn key(client: &Client, request: &Request, headers: &[RequestHeader<'_>], pool: 
         key.push(b'\n');
     }
     key
+}
+
+/// Returns the path and the query of a request, without the parameters in `cache-ignore`.
+fn target<'r>(request: &'r Request, pool: &Pool) -> Cow<'r, [u8]> {
+    let (_, line) = request.host_and_line().unwrap_or_default();
+    let after_method = &line[request.method().map_or(0, <[u8]>::len)..];
+    without_ignored_parameters(after_method.trim_ascii_start(), &pool.settings.cache_ignore)
 }
 
 /// Returns why a request must bypass the cache, as a `detail` of `Cache-Status`. `policy::find_personal` checks its

@@ -95,6 +95,7 @@ pub(super) async fn until_response<F: Downstream>(
         // Adapt the request to the chosen backend.
         let mut has_filters = lease.backend().settings.compress || lease.backend().limits.has_bandwidth();
         if request.rules.is_some() {
+            cached::remove_ignored(request);
             if let Break(response) = rules::on_backend(request, lease.backend()) {
                 return Ok(Outcome::OwnResponse(response));
             }
@@ -189,6 +190,9 @@ impl Retries {
         if !self.attempts.may_wait() || !is_transient() {
             return Err(self.give_up(client, request, Page::BadGateway));
         }
+
+        // An earlier attempt to fill the cache has removed the cookies, but the queue ranks by the `challenge` cookie.
+        request.restore_head();
 
         if cached::fetch_of(request).is_none_or(Fetch::may_queue) {
             self.hold = self.hold.take().or_else(|| Hold::begin(client, request, self.attempts.deadline()));

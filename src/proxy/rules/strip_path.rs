@@ -46,7 +46,7 @@ pub(super) fn apply(request: &mut Request) -> Verdict {
     }
 
     let added = [(PREFIX_HEADER, prefix.as_str().as_bytes())];
-    request.edit_head(&HeadEdit { path: Some(&path), removed: &[PREFIX_HEADER], added: &added });
+    request.edit_head(&HeadEdit { path: Some(&path), removed: &[PREFIX_HEADER], added: &added, ..HeadEdit::default() });
     Verdict::Continue(())
 }
 

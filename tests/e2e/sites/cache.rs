@@ -1,5 +1,6 @@
 //! The key `cache`, with real nodes and an application whose responses the test chooses.
 
+mod ignored;
 mod load;
 mod shares;
 mod users;
@@ -347,7 +348,7 @@ fn copies_outlast_a_backend_that_leaves_but_not_a_maintenance() {
 #[test]
 fn bad_values_end_with_78() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let many = format!("cache-ignore = {:?}", Vec::from_iter((0..33).map(|at| format!("a{at}"))));
+    let many = format!("cache-ignore = {:?}", Vec::from_iter((0..65).map(|at| format!("a{at}"))));
     for (keys, text) in [
         ("cache = true", "a time like"),
         ("cache = 10", "a time like"),
@@ -357,7 +358,10 @@ fn bad_values_end_with_78() {
         ("cache = '1s'\nauth = 'login.example'", "never cached"),
         ("cache-ignore = ['*']", "covers Authorization"),
         ("cache-ignore = ['co*']", "covers Cookie"),
-        (&many, "more than 32"),
+        ("cache-ignore = ['?*']", "covers all query parameters"),
+        ("cache-ignore = ['?']", "expected a name"),
+        ("cache-ignore = ['?a&b']", "expected a name"),
+        (&many, "more than 64"),
         ("[lb.limits]\ncache = '3MiB'", "4MiB"),
     ] {
         fs::write(&file, format!("[[app]]\nname = 'a'\nport = 8000\nlisten = 81\n{keys}")).unwrap();

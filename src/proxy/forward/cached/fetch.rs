@@ -69,7 +69,9 @@ enum Delivery {
 pub(crate) struct Fetch {
     app: AppName,
     limit: Duration,
-    /// The headers of the request before any rule has changed them.
+    /// The query of the cache key, with its `?`. Each attempt sends it, even if `cache-ignore` changes meanwhile.
+    query: Box<[u8]>,
+    /// The headers of the request before any rule has changed them, except those in [`policy::WITHHELD`].
     headers: Vec<(Vec<u8>, Vec<u8>)>,
     stale: Option<Arc<Cached>>,
     /// Whether this request refreshes the cache while all backends are at capacity. It may then wait in the queue for a
@@ -92,19 +94,23 @@ pub(crate) struct Fetch {
 }
 
 impl Fetch {
-    /// Creates a fetch for a request with these `headers`. Without `fill`, the response is not stored.
+    /// Creates a fetch for a request with these `headers`. `target` is the path and the query in its cache key. Without
+    /// `fill`, the response is not stored.
     pub(super) fn new(
         recipient: &Recipient<'_>,
         pool: &Pool,
+        target: &[u8],
         headers: &[RequestHeader<'_>],
         fill: Option<Fill>,
         stale: Option<Arc<Cached>>,
     ) -> Rc<Self> {
+        let query = &target[memchr::memchr(b'?', target).unwrap_or(target.len())..];
         let header_bytes: usize = headers.iter().map(|(name, value)| name.len() + value.len()).sum();
 
         Rc::new(Self {
             app: pool.app.clone(),
             limit: recipient.limit,
+            query: query.into(),
             headers: headers.iter().map(|(name, value)| (name.to_vec(), value.to_vec())).collect(),
             stale,
             renews_in_overload: fill.is_some() && !recipient.limit.is_zero() && pool.are_backends_full(),
@@ -115,8 +121,13 @@ impl Fetch {
             head: Cell::default(),
             outbox: Outbox::new(recipient.client, None),
             client: Cell::new(ClientState::Reading),
-            charge: recipient.client.account.charge(STATE_BYTES + header_bytes),
+            charge: recipient.client.account.charge(STATE_BYTES + query.len() + header_bytes),
         })
+    }
+
+    /// Returns the query that backends get, with its `?`. It is empty if they get none.
+    pub(super) fn query(&self) -> &[u8] {
+        &self.query
     }
 
     /// Whether the request may wait in the queue for a backend. If not, its client gets the stale response instead.

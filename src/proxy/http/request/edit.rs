@@ -14,8 +14,10 @@ const GROWTH_BYTES: usize = 128;
 /// A change of a request's head.
 #[derive(Default)]
 pub(crate) struct HeadEdit<'a> {
-    /// A path that replaces the current one. The query is kept.
+    /// A path that replaces the current one. It has no query.
     pub(crate) path: Option<&'a str>,
+    /// A query that replaces the current one. It begins with `?`, or is empty to remove the query.
+    pub(crate) query: Option<&'a [u8]>,
     /// The names of the headers to remove. Names that differ only in punctuation, such as `X_User` for `X-User`, match
     /// too.
     pub(crate) removed: &'a [&'a str],
@@ -84,13 +86,13 @@ impl Request {
         let mut index = IndexWriter::new(&mut bytes, kept().count() + edit.added.len());
         let start = bytes.len();
 
-        // Copy the method, and append the new path with the old query.
+        // Copy the method, and append the path and the query.
         bytes.extend_from_slice(self.text_at(old.start..old.path.start)?);
         let path_start = bytes.len();
         let target = self.text_at(old.path.range())?;
         let (path, query) = target.split_at(memchr::memchr(b'?', target).unwrap_or(target.len()));
         bytes.extend_from_slice(edit.path.map_or(path, str::as_bytes));
-        bytes.extend_from_slice(query);
+        bytes.extend_from_slice(edit.query.unwrap_or(query));
         let path_end = bytes.len();
 
         // The HTTP version and the `Host` line are copied unchanged, so their positions only shift.

@@ -1,6 +1,6 @@
 //! WordPress and Django with the settings from guides/cache.md.
 
-use support::{promise, short_or_full};
+use support::{promise, repository, short_or_full};
 
 use super::fleet::{add_second_balancer, run, shop};
 use super::{BACKENDS, LB, blocks, paste, php};
@@ -46,4 +46,32 @@ fn cached_wordpress_keeps_logins_apart_and_serves_100_times_the_pages() {
     run(&lab, "laptop", &format!("{FUNCTIONS}\n{}", include_str!("cached_wordpress.sh")));
     promise::at_most("pages a second without the cache", 100.0 * without / rate(50_000), 1.0, "% of those with it");
     php::publish(&lab, "first");
+}
+
+#[test]
+#[ignore = "long: needs WordPress, and root for systemd"]
+fn crowd_from_facebook_costs_wordpress_at_most_5_requests() {
+    const LOG: &str = "/srv/blog/uploads/requests";
+    let (web, _) = BACKENDS[0];
+    let lab = php::machines();
+    lab.copy("laptop", &repository("tests/tools/prefetch.mjs"), "/root/prefetch.mjs");
+    paste(&lab, &blocks(php::GUIDE)[..1]);
+
+    // Let WordPress itself log its requests. The guide's block commits and deploys that change.
+    let log = format!(r#"file_put_contents("{LOG}", ($_SERVER["REQUEST_URI"] ?? "") . PHP_EOL, FILE_APPEND);"#);
+    run(&lab, "laptop", &format!("sed -i '1a {log}' blog/public/wp-config.php"));
+    paste(&lab, &blocks(GUIDE));
+
+    run(&lab, "laptop", include_str!("crowd.sh"));
+    let requests = run(&lab, web, &format!("grep hello-world {LOG}"));
+    assert!(requests.lines().count() <= 5, "{requests}");
+
+    let chromium = "TOOLS=/root/browser CHROMIUM=/usr/bin/chromium node /root/prefetch.mjs";
+    let status = run(&lab, "laptop", &format!("{chromium} https://$DOMAIN/hello-world/"));
+    assert!(status.contains("scrimp; hit") || status.contains("detail=expired"), "{status}");
+    run(&lab, web, &format!("! grep fbclid {LOG}"));
+
+    lab.power_off(web);
+    run(&lab, "laptop", &format!("{FUNCTIONS}; wait_for 'status /hello-world/ | grep ttl=-'"));
+    run(&lab, "laptop", include_str!("crowd.sh"));
 }

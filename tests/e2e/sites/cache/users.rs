@@ -1,4 +1,5 @@
 //! Random histories of two users. The application is careless: it echoes each header, and rarely says `private`.
+//! Its owner is careless too, and has listed the login cookie `session` in `cache-ignore`.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -10,9 +11,16 @@ use support::site::Site;
 use support::{Message, Origin, short_or_full};
 
 /// `USER` stands for the user's name.
-const REQUEST_HEADERS: [(&str, &str); 23] = [
+const REQUEST_HEADERS: [(&str, &str); 30] = [
     ("cookie", "id=USER"),
-    ("cookie", "_ga=1"),
+    ("cookie", "_ga=USER"),
+    ("cookie", "session=USER"),
+    ("cookie", "session=USER; _ga_1=USER"),
+    ("cookie", "session=USER; id=USER"),
+    ("cookie", "scrimp-web=USER; scrimp_visitor=USER"),
+    ("sec-purpose", "USER"),
+    ("sec-speculation-tags", "USER"),
+    ("sec_purpose", "USER"),
     ("cookie", "_ga=1; id=USER"),
     ("cookie", "_ga=1, id=USER"),
     ("cookie", "_ga=1 id=USER"),
@@ -36,6 +44,15 @@ const REQUEST_HEADERS: [(&str, &str); 23] = [
     ("if-none-match", "USER"),
 ];
 const PATHS: [&str; 8] = ["/", "/me", "/me/a.css", "/me;.css", "/me%2fa.css", "/USER/../a.css", "/?USER", "/login"];
+/// Queries for the path `/me`, each with the part that remains of it in an anonymous request.
+const QUERIES: [(&str, &str); 6] = [
+    ("?fbclid=USER", ""),
+    ("?utm_USER&fbclid=USER&fbclid", ""),
+    ("?a&fbclid=USER&b", "?a&b"),
+    ("?fbclid=1;id=USER", "?fbclid=1;id=USER"),
+    ("?fbcli%64=USER&utm_id=USER", "?fbcli%64=USER"),
+    ("?FBCLID=USER", "?FBCLID=USER"),
+];
 /// With each of these response headers, a page may also depend on the browser.
 const PRIVATE: [&str; 5] =
     ["set-cookie: a=b", "Cache-Control: Private", "cdn-cache-control: no-store", "vary: *", "Vary: dnt, User-Agent"];
@@ -60,8 +77,13 @@ fn browse(site: &Site, user: &str, other: &str, source: [u8; 4], seed: u64) -> u
     let (mut random, mut hits) = (fastrand::Rng::with_seed(seed), 0);
     let (mut old, mut new) = (site.connect(source), site.http2(source));
     for turn in 0..500 {
-        let (method, path) =
-            (if random.u8(..20) == 0 { "DELETE" } else { "GET" }, random.choice(PATHS).unwrap().replace("USER", user));
+        let method = if random.u8(..20) == 0 { "DELETE" } else { "GET" };
+        let (path, (query, kept_query)) = match random.u8(..3) {
+            0 => ("/me", random.choice(QUERIES).unwrap()),
+            _ => (random.choice(PATHS).unwrap(), ("", "")),
+        };
+        let [path, cached_path] = [query, kept_query].map(|query| format!("{path}{query}").replace("USER", user));
+
         let chosen =
             (0..random.usize(..3)).map(|_| random.choice(REQUEST_HEADERS).unwrap()).chain([("user-agent", "USER")]);
         let headers: Vec<_> = chosen.map(|(name, value)| (name, value.replace("USER", user))).collect();
@@ -81,10 +103,9 @@ fn browse(site: &Site, user: &str, other: &str, source: [u8; 4], seed: u64) -> u
             (response.fields, response.body)
         };
         let text = format!("{fields:?} {}", String::from_utf8(body).unwrap());
-        assert!(
-            !text.contains(other) && text.contains(&format!("{method} {path} ")),
-            "{method} {path} {headers:?}\n{text}"
-        );
+        let is_bypass = text.contains("fwd=bypass") || text.contains("fwd=method");
+        let line = format!("{method} {} ", if is_bypass { &path } else { &cached_path });
+        assert!(!text.contains(other) && text.contains(&line), "{method} {path} {headers:?}\n{text}");
         hits += usize::from(text.contains("scrimp; hit"));
     }
     hits
@@ -95,8 +116,9 @@ fn no_user_gets_or_plants_a_byte_of_another() {
     let (seed, count) = (test_seed(), AtomicUsize::new(0));
     let mix = move |number: usize| BuildHasherDefault::<DefaultHasher>::default().hash_one((seed, number));
     let origin = Origin::http(move |request| Some(answer(request, mix(count.fetch_add(1, Relaxed)))));
+    let ignored = "cache-ignore=_ga*,cache-ignore=session,cache-ignore=?fbclid,cache-ignore=?utm_*";
     let site = &Site::new("trusted-proxies = ['127.0.0.9']")
-        .with_backend("web", format!("{},cache=1h,cache-ignore=_ga*", origin.port()));
+        .with_backend("web", format!("{},cache=1h,{ignored}", origin.port()));
     for round in 0..short_or_full(3, 100) {
         let hits: usize = thread::scope(|scope| {
             let clients =
