@@ -410,7 +410,8 @@ impl<'a> Context<'a> {
     fn cache(&self, app: &AppName) -> Option<CacheView> {
         let [hit, stale, miss, bypass] =
             self.cache_counts.as_ref()?.each_ref().map(|counts| counts.get(app).copied().unwrap_or(0));
-        let view = CacheView { hit, stale, miss, bypass };
+        let bypass_reason = self.sources.proxy_counters.as_ref()?.bypass_reasons.most_frequent(app);
+        let view = CacheView { hit, stale, miss, bypass, bypass_reason };
         (view != CacheView::default()).then_some(view)
     }
 

@@ -332,7 +332,7 @@ pub struct WorkerNodeView {
 }
 
 /// The requests of one application since the balancer's start, by their [`CacheResult`](scrimp_report::CacheResult).
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheView {
     /// Requests served with a fresh cached response.
     pub hit: u64,
@@ -342,6 +342,9 @@ pub struct CacheView {
     pub miss: u64,
     /// Requests that bypassed the cache, because they were not anonymous.
     pub bypass: u64,
+    /// The most frequent reason of recent bypasses, such as `cookie:sessionid`. Left out of the JSON if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bypass_reason: Option<String>,
 }
 
 /// One application, as one or more backends offer it.

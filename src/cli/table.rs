@@ -391,10 +391,14 @@ fn app(app: &AppView, now: SystemTime, width: usize) -> String {
     if let Some(clients) = &app.clients {
         head += &wrap("  ", &format!("clients: {clients}"), width);
     }
-    if let Some(CacheView { hit, stale, miss, bypass }) = app.cache {
+    if let Some(CacheView { hit, stale, miss, bypass, bypass_reason }) = &app.cache {
         let share = 100 * (hit + stale) / (hit + stale + miss + bypass).max(1);
         let cache = format!("cache: {share} % hits ({hit} fresh, {stale} stale, {miss} missed, {bypass} bypassed)");
         head += &wrap("  ", &cache, width);
+
+        if let Some(reason) = bypass_reason {
+            head += &wrap("  ", &format!("most frequent reason for a bypass: {reason}"), width);
+        }
     }
     if let Some(count) = app.turned_away {
         head += &wrap("  ", &format!("requests that found no room in the last minute: {count}"), width);

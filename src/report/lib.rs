@@ -5,6 +5,7 @@
 //! This module does no I/O.
 
 pub mod balancers;
+pub mod bypasses;
 pub mod changes;
 pub mod events;
 pub mod failed_requests;
@@ -88,7 +89,7 @@ impl Gauge {
     }
 }
 
-/// Maximum number of applications in [`AppCounters`].
+/// Maximum number of applications in [`AppCounters`] and in [`bypasses::BypassReasons`].
 const APPS_MAX: usize = 1000;
 
 /// Counts rare events by application. At most 1000 applications are counted, which bounds the memory.
@@ -221,6 +222,8 @@ pub struct ProxyCounters {
     pub unanswered: AppCounters,
     /// Requests for paths that have the setting `cache`. The index is the [`CacheResult`].
     pub cache: [AppCounters; CacheResult::ALL.len()],
+    /// Why requests have bypassed the cache.
+    pub bypass_reasons: bypasses::BypassReasons,
     /// The last requests that a client saw fail.
     pub failed_requests: failed_requests::FailedRequests,
     /// The last requests that failed at first, but succeeded on a retry. They have their own list, so that they do not

@@ -112,6 +112,7 @@ function appHead(app) {
     items.length > SHORT.routes && `and ${items.length - SHORT.routes} more`,
     routes[0].clients && `Clients: ${formatNames(routes[0].clients)}`,
     routes[0].cache && cacheNote(routes[0].cache),
+    routes[0].cache?.bypass_reason && `Most frequent reason for a cache bypass: ${routes[0].cache.bypass_reason}`,
   ]);
   return [
     html("ul", "routes", items.slice(0, SHORT.routes), notes.map((note) => html("li", "", note))),

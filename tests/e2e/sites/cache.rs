@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
+use support::browser::Browser;
 use support::node::run;
 use support::site::Site;
 use support::{Message, Origin, Wire, eventually};
@@ -232,6 +233,44 @@ fn hits_get_rules_conditions_and_compression_and_are_counted() {
     for (origin, end) in [("a", "no-copy"), ("a", "hit"), ("b", "header:origin")] {
         blog.expect("/size/5000", &format!("origin: http://{origin}.example\r\n"), end);
     }
+}
+
+#[test]
+fn apps_shows_the_most_frequent_bypass_without_a_value() {
+    let blog = Blog::start("", "cache=1h,cache-ignore=_ga");
+    let lb = &blog.site.lb;
+    let reason = || lb.json("/v1/apps")["apps"][0]["cache"]["bypass_reason"].clone();
+
+    blog.get("/", "");
+    assert!(reason().is_null());
+
+    // Send each header more often than the one before it.
+    for (count, header, expected) in [
+        (1, "cookie: secret", "cookie:"),
+        (2, "cookie: a\u{9b}2J<b>=secret", "cookie:a"),
+        (3, "authorization: secret", "header:authorization"),
+        (4, "cookie: _ga=secret; consent=secret", "cookie:consent"),
+    ] {
+        for _ in 0..count {
+            blog.get("/", &format!("{header}\r\n"));
+        }
+        assert_eq!(reason(), expected);
+    }
+
+    blog.get("/", "cookie: rare=secret\r\n");
+    lb.expect("apps", 0, &["most frequent reason for a bypass: cookie:consent"]);
+}
+
+#[test]
+#[ignore = "interop: needs Chromium"]
+fn status_page_in_chromium_shows_the_most_frequent_bypass() {
+    let origin = Origin::named("web");
+    let site = Site::with_page("").with_backend("web", format!("{},cache=1h", origin.port()));
+    site.get([127, 0, 0, 1], "cookie: consent=secret\r\n");
+
+    let page = Browser::open(&site.lb.page_url());
+    let text = page.wait_text("body", "Most frequent reason for a cache bypass: cookie:consent");
+    assert!(!text.contains("secret"), "{text}");
 }
 
 #[test]
