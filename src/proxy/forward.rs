@@ -140,9 +140,10 @@ pub(super) fn run_phases<S: Server>(
     let target = Target::read(client, &mut head);
     let route = route::find(client, &target.host, &target.path, target.is_from_https);
 
-    // From here on, the site pays for the worker's time. An HTTP/2 request need not yield for that, because its later
-    // phases run in a new task.
+    // From here on, the site pays for the connection and for the worker's time. An HTTP/2 request need not yield for
+    // that, because its later phases run in a new task.
     let owner = route.as_ref().ok().map(|route| route.pool.owner);
+    client.account.usage().set_owner(owner.unwrap_or_default());
     let must_yield = scheduler::assign(Work::of(owner)) && !S::IS_MULTIPLEXED;
 
     // 3. Apply the balancer's rules.

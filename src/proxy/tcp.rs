@@ -123,6 +123,7 @@ fn connect(
             reset_on_close(&client);
             return None;
         };
+        hello.account().usage().set_owner(pool.owner);
         scheduler::assign(Work::Site(pool.owner));
 
         // The pool may be replaced while the client waits, even by that of another application. So check the IP

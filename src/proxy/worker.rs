@@ -189,8 +189,8 @@ impl Worker {
     }
 
     /// Finds a slot for a client from `address`: a free one, or else by evicting an idle client, or else by evicting a
-    /// client of the address with the most connections. Busy clients are evicted only if the new client `has_waited`,
-    /// if no client is idle, or if they belong to a flood.
+    /// client of the address or of the site with the most connections. Busy clients are evicted only if the new client
+    /// `has_waited`, if no client is idle, or if they belong to a flood.
     pub(super) fn find_slot(&self, address: Option<IpAddr>, has_waited: bool) -> Option<Slot> {
         let admission = &self.shared.admission;
         if let Some(slot) = Slot::take(admission, address) {
@@ -200,13 +200,23 @@ impl Worker {
         if !self.close_idle() {
             let may_evict_busy = has_waited || self.idle_clients.is_empty();
             let count_min = if may_evict_busy { 0 } else { FLOOD_CONNECTIONS };
-            if !admission.clients.evict_from_busiest(address, count_min) {
+            let has_evicted = admission.clients.evict_from_busiest(address, count_min)
+                || (may_evict_busy && self.has_several_sites() && admission.clients.evict_from_largest_site());
+            if !has_evicted {
                 return None;
             }
             self.shared.counters.connections_ended.inc();
         }
 
         Slot::take_over(admission, address)
+    }
+
+    /// Whether a new client may want another site than the connected ones. Otherwise it should wait for them.
+    fn has_several_sites(&self) -> bool {
+        self.with_pools(|pools| {
+            let mut owners = pools.all_pools().map(|pool| pool.owner);
+            owners.next().is_some_and(|first| owners.any(|other| other != first))
+        })
     }
 
     /// Waits for a connection slot, behind this worker's clients that came earlier. Returns `None` if the listen ports

@@ -20,7 +20,7 @@ use crate::http::request::Request;
 use crate::http::write::ClientInfo;
 use crate::io::stream::Stream;
 use crate::limit::memory::Account;
-use crate::limit::temporary_file::{FileError, Purpose, TemporaryFile};
+use crate::limit::temporary_file::{FileError, Purpose, TemporaryFile, User};
 use crate::limit::throttle::Throttle;
 use crate::tls;
 use crate::upstream::private::PrivateConnections;
@@ -106,7 +106,8 @@ impl Client {
     /// Fails if no file descriptor is available.
     pub(crate) fn temporary_file(&self, request: &Request, purpose: Purpose) -> Result<TemporaryFile, FileError> {
         let shared = &self.worker.shared;
-        shared.temporary_files.create(&self.config.temporary_files, &shared.admission, request.client, purpose)
+        let user = User { site: self.account.usage().owner(), address: request.client };
+        shared.temporary_files.create(&self.config.temporary_files, &shared.admission, user, purpose)
     }
 
     /// Whether the connection uses TLS.

@@ -1,10 +1,12 @@
 //! The table of all client connections. When connection slots run out, it evicts a connection of the IP address that
-//! has the most. The memory budget also uses the table to find and evict connections.
+//! has the most, or else of the site that has the most. The memory budget also uses the table to find and evict
+//! connections.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use scrimp_model::share::{Owner, Shares};
 use tokio::task::AbortHandle;
 
 use crate::limit::hosts::{Hosts, network};
@@ -132,6 +134,15 @@ impl Clients {
         true
     }
 
+    /// Evicts a recent connection of the largest site of the largest key, so that a site with clients from many addresses
+    /// cannot lock the others out. Its older connections stay, and can finish their requests. Returns `false` if most
+    /// connections have no site yet.
+    pub(crate) fn evict_from_largest_site(&self) -> bool {
+        let Some(task) = self.0.lock().take_one_of_largest_site() else { return false };
+        task.abort();
+        true
+    }
+
     /// Passes all open connections to `choose`, evicts those that it selects, and returns them. Calls `mark` for each
     /// victim under the table's lock, before the connection can close.
     pub(crate) fn evict(
@@ -142,7 +153,13 @@ impl Clients {
         let mut table = self.0.lock();
         let candidates = table.slots.iter().enumerate().filter_map(|(at, client)| {
             let Client { address, number, usage, .. } = client.as_ref().filter(|client| !client.is_evicted)?;
-            Some(Candidate { at, number: *number, network: address.map(network), bytes: usage.bytes() })
+            Some(Candidate {
+                at,
+                number: *number,
+                network: address.map(network),
+                owner: usage.owner(),
+                bytes: usage.bytes(),
+            })
         });
         let victims = choose(candidates.collect());
 
@@ -179,23 +196,42 @@ impl Table {
         self.slots.get_mut(at as usize)?.as_mut()
     }
 
+    /// Returns up to [`DRAWS`] random connections that can be evicted, with their positions.
+    fn sample(&self) -> impl Iterator<Item = (usize, &Client)> {
+        let length = self.slots.len();
+        let draw = move |number| if length <= DRAWS { number } else { fastrand::usize(..length) };
+        let drawn = (0..length.min(DRAWS)).map(draw).filter_map(|at| Some((at, self.slots[at].as_ref()?)));
+        drawn.filter(|(_, client)| client.task.is_some())
+    }
+
     /// Samples the connections, marks one of the busiest address as evicted, and returns its task for the caller to
     /// abort.
     fn take_one_of_busiest(&mut self, newcomer: Option<IpAddr>, count_min: usize) -> Option<AbortHandle> {
-        let length = self.slots.len();
-        let draw = |number| if length <= DRAWS { number } else { fastrand::usize(..length) };
-        let drawn = (0..length.min(DRAWS)).map(draw).filter_map(|at| {
-            let client = self.slots[at].as_ref().filter(|client| client.task.is_some())?;
-            Some((self.hosts.count(client.address?), at))
-        });
+        let drawn = self.sample().filter_map(|(at, client)| Some((self.hosts.count(client.address?), at)));
         let (most, at) = drawn.max()?;
 
         let newcomer = newcomer.map_or(0, |address| self.hosts.count(address));
-        if most < count_min || !Hosts::is_evictable(most, length - self.free.len(), newcomer) {
+        if most < count_min || !Hosts::is_evictable(most, self.slots.len() - self.free.len(), newcomer) {
             return None;
         }
 
         self.evict(at)
+    }
+
+    /// Samples the connections, marks the newest one of the largest site as evicted, and returns its task for the caller
+    /// to abort.
+    fn take_one_of_largest_site(&mut self) -> Option<AbortHandle> {
+        let drawn: Vec<_> = self.sample().map(|(at, client)| (client.usage.owner(), client.number, at)).collect();
+        let shares: Shares = drawn.iter().map(|(owner, ..)| (*owner, 1)).collect();
+
+        let largest = shares.largest()?;
+        let has_site = largest != Owner::default();
+        if !has_site || shares.of_key(largest.key) < 2 {
+            return None;
+        }
+
+        let (.., newest) = drawn.into_iter().filter(|(owner, ..)| *owner == largest).max()?;
+        self.evict(newest)
     }
 
     /// Marks a connection as evicted, and returns its task if it has one yet.
@@ -213,7 +249,33 @@ impl Table {
 
 #[cfg(test)]
 mod tests {
+    use scrimp_model::share::KeyOwner;
+
     use super::*;
+
+    #[tokio::test]
+    async fn key_with_most_connections_loses_its_newest_one() {
+        let clients = Clients::default();
+        let open = |owner: Owner| {
+            let usage = Arc::<Usage>::default();
+            usage.set_owner(owner);
+            let task = tokio::spawn(std::future::pending::<()>());
+            clients.set_task(clients.add(None, usage), task.abort_handle());
+            task
+        };
+
+        let unrouted = [(); 2].map(|()| open(Owner::default()));
+        assert!(!clients.evict_from_largest_site());
+
+        let evil = [(); 4].map(|()| open(KeyOwner::named("evil").into()));
+        let shop = [(); 3].map(|()| open(KeyOwner::named("shop").into()));
+        assert!(clients.evict_from_largest_site());
+
+        tokio::task::yield_now().await;
+        let all = unrouted.iter().chain(&evil).chain(&shop);
+        let evicted: Vec<usize> = all.enumerate().filter(|(_, task)| task.is_finished()).map(|(at, _)| at).collect();
+        assert_eq!(evicted, [5]);
+    }
 
     #[tokio::test]
     async fn address_with_most_connections_loses_one() {

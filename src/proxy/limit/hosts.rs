@@ -9,7 +9,7 @@ pub(crate) use scrimp_model::network::network;
 
 /// A client address can lose a connection or UDP flow to another client only if it has at least 1/16 of them all. Such
 /// an address is called busy.
-const BUSY_PART: usize = 16;
+pub(super) const BUSY_PART: usize = 16;
 
 /// The number of slots that each address has.
 #[derive(Debug, Default)]

@@ -4,14 +4,13 @@
 //! runtime's blocking threads, so that a slow disk does not stall the other clients of a worker.
 //!
 //! Only bytes that have arrived count against the limit. When space or file descriptors run out, a request evicts a
-//! file of the address that holds the most (see `disk_shares`). A response evicts nothing, because its backend can wait
-//! for the client instead.
+//! file of the site or address that holds the most (see `disk_shares`). A response evicts nothing, because its backend
+//! can wait for the client instead.
 
 mod error;
 
 use std::fs::File;
 use std::io;
-use std::net::IpAddr;
 use std::os::unix::fs::FileExt;
 use std::pin::Pin;
 use std::sync::atomic::AtomicU64;
@@ -28,6 +27,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 pub(crate) use self::error::FileError;
 use crate::limit::admission::{Admission, BackendSlot};
+pub(crate) use crate::limit::disk_shares::User;
 use crate::limit::disk_shares::{DiskShares, FileId};
 use crate::settings::TemporaryFiles;
 
@@ -62,7 +62,7 @@ pub(crate) enum Purpose {
 /// All temporary files of the proxy.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
-    shares: Mutex<DiskShares<Owner>>,
+    shares: Mutex<DiskShares<Holder>>,
     next_id: AtomicU64,
     last_failure: watch::Sender<Option<Problem>>,
 }
@@ -70,7 +70,7 @@ pub(crate) struct Usage {
 /// The handles that are needed to evict a temporary file: to truncate it, wake the task that uses it, and reuse its
 /// slot in the limit on file descriptors.
 #[derive(Debug)]
-struct Owner {
+struct Holder {
     storage: Arc<Storage>,
     /// The file descriptor's slot in the limit that temporary files share with backend connections.
     slot: BackendSlot,
@@ -78,7 +78,7 @@ struct Owner {
     waker: Option<Waker>,
 }
 
-impl Owner {
+impl Holder {
     /// Wakes the task that uses an evicted file, so that it closes the file. Returns the file's slot in the limit on
     /// file descriptors, for reuse.
     fn notify(self) -> BackendSlot {
@@ -90,7 +90,7 @@ impl Owner {
 }
 
 impl Usage {
-    /// Creates an empty file for a body of the client at `address`.
+    /// Creates an empty file for a body of `user`.
     ///
     /// # Errors
     /// No file descriptor is left.
@@ -98,13 +98,13 @@ impl Usage {
         self: &Arc<Self>,
         settings: &Arc<TemporaryFiles>,
         admission: &Arc<Admission>,
-        address: IpAddr,
+        user: User,
         purpose: Purpose,
     ) -> Result<TemporaryFile, FileError> {
         let mut shares = self.shares.lock();
         let slot = match purpose {
-            Purpose::Request => BackendSlot::take(admission, shares.held_by(address).files)
-                .or_else(|| shares.evict_for_file(address).map(Owner::notify)),
+            Purpose::Request => BackendSlot::take(admission, shares.held_by(user.address).files)
+                .or_else(|| shares.evict_for_file(user).map(Holder::notify)),
             Purpose::Response => BackendSlot::take_spare(admission),
         };
         let slot = slot.ok_or(FileError::NoDescriptor)?;
@@ -113,13 +113,13 @@ impl Usage {
             settings: Arc::clone(settings),
             usage: Arc::clone(self),
             id: self.next_id.fetch_add(1, Relaxed),
-            address,
+            user,
             purpose,
             file: OnceLock::new(),
             freed: AtomicU64::new(0),
         });
 
-        shares.add(storage.id, address, Owner { storage: Arc::clone(&storage), slot, waker: None });
+        shares.add(storage.id, user, Holder { storage: Arc::clone(&storage), slot, waker: None });
         Ok(TemporaryFile { storage, length: 0, writing: None })
     }
 
@@ -140,7 +140,7 @@ struct Storage {
     settings: Arc<TemporaryFiles>,
     usage: Arc<Usage>,
     id: FileId,
-    address: IpAddr,
+    user: User,
     purpose: Purpose,
     file: OnceLock<File>,
     /// The bytes before this offset have been freed on disk, and no longer count in `usage`.
@@ -167,10 +167,10 @@ impl Storage {
 
     /// Reserves `more` bytes for this file, and returns `None` on success. If it had to evict another file, it reserves
     /// nothing and returns that file's owner: the caller must clear that file and try again.
-    fn reserve(&self, file: &File, more: u64) -> Result<Option<Owner>, FileError> {
+    fn reserve(&self, file: &File, more: u64) -> Result<Option<Holder>, FileError> {
         let disk = Disk::of(file)?;
         let mut shares = self.usage.shares.lock();
-        shares.owner(self.id).ok_or(FileError::Evicted)?;
+        shares.handle(self.id).ok_or(FileError::Evicted)?;
 
         let limit = disk.limit(shares.bytes()).min(self.settings.size_max);
         if shares.bytes() + more <= limit {
@@ -179,7 +179,7 @@ impl Storage {
         }
 
         if self.purpose == Purpose::Request
-            && let Some(evicted) = shares.evict_for_bytes(self.address, more)
+            && let Some(evicted) = shares.evict_for_bytes(self.user, more)
         {
             return Ok(Some(evicted));
         }
@@ -192,7 +192,7 @@ impl Storage {
 
         // Fail if the file was evicted. Eviction truncates it, and a later write leaves zeros where its earlier bytes
         // were.
-        self.usage.shares.lock().owner(self.id).ok_or(io::ErrorKind::NotFound)?;
+        self.usage.shares.lock().handle(self.id).ok_or(io::ErrorKind::NotFound)?;
         Ok(piece)
     }
 
@@ -265,9 +265,9 @@ impl TemporaryFile {
     /// Whether the next chunk of a response body, of at most `rest` bytes, may be appended to this file. For fairness,
     /// the files of one client address may take no more disk space than remains free.
     pub(crate) fn has_room(&self, rest: u64) -> bool {
-        let Storage { settings, usage, address, .. } = &*self.storage;
+        let Storage { settings, usage, user, .. } = &*self.storage;
         self.is_writing()
-            || usage.shares.lock().is_within_share(*address, rest.min(PIECE_BYTES as u64), settings.size_max)
+            || usage.shares.lock().is_within_share(user.address, rest.min(PIECE_BYTES as u64), settings.size_max)
     }
 
     /// Returns how many bytes of memory the disk write in progress holds.
@@ -310,12 +310,12 @@ impl TemporaryFile {
     /// Completes when this file has been evicted to make room for another request's file. Its contents are lost.
     pub(crate) fn poll_evicted(&self, cx: &Context<'_>) -> Poll<()> {
         let mut shares = self.storage.usage.shares.lock();
-        let Some(owner) = shares.owner(self.storage.id) else { return Poll::Ready(()) };
+        let Some(owner) = shares.handle(self.storage.id) else { return Poll::Ready(()) };
         owner.waker = Some(cx.waker().clone());
         Poll::Pending
     }
 
-    /// Protects the file from eviction, so that a backend gets the whole body.
+    /// Protects the file from the other clients of its site, so that a backend gets the whole body.
     ///
     /// # Errors
     /// The file was evicted before.
@@ -461,7 +461,8 @@ mod tests {
     fn create(usage: &Arc<Usage>, directory: &str, host: u8, purpose: Purpose) -> TemporaryFile {
         let settings = Arc::new(TemporaryFiles { directory: PathBuf::from(directory), size_max: 4 << 20 });
         let admission = Arc::new(Admission::new(&Limits::default(), 64 << 20, 1));
-        usage.create(&settings, &admission, IpAddr::from([192, 0, 2, host]), purpose).unwrap()
+        let user = User { site: scrimp_model::share::Owner::default(), address: [192, 0, 2, host].into() };
+        usage.create(&settings, &admission, user, purpose).unwrap()
     }
 
     async fn append(file: &mut TemporaryFile, mut bytes: &[u8]) {

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
+use parking_lot::Mutex;
 use scrimp_model::backend::{AppLoad, Rank};
+use scrimp_model::share::Owner;
 
 use super::{Budget, Share, replace_part};
 use crate::limit::hosts::network;
@@ -44,6 +46,8 @@ pub(crate) struct Usage {
     /// The connection's memory. Only its own worker writes this counter, so an update needs no atomic
     /// read-modify-write.
     bytes: AtomicUsize,
+    /// The site of the connection's latest request. The default stands for no site.
+    owner: Mutex<Owner>,
     is_evicted: AtomicBool,
 }
 
@@ -51,6 +55,16 @@ impl Usage {
     /// Returns the memory of the connection in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes.load(Relaxed)
+    }
+
+    /// Returns the site whose share the connection counts against. The default stands for no site.
+    pub(crate) fn owner(&self) -> Owner {
+        *self.owner.lock()
+    }
+
+    /// Counts the connection, its memory and its new temporary files against the share of `owner`.
+    pub(crate) fn set_owner(&self, owner: Owner) {
+        *self.owner.lock() = owner;
     }
 
     /// Marks the connection as evicted. Until it has freed its memory, it is counted in [`Budget::leaving`], the number
@@ -93,6 +107,11 @@ impl Account {
         if self.share.get().is_none() {
             self.network.set(Some(network(address)));
         }
+    }
+
+    /// Returns the part of this account that other workers see.
+    pub(crate) fn usage(&self) -> &Usage {
+        &self.usage
     }
 
     /// Returns the client's network, or `None` for a trusted proxy.

@@ -1,15 +1,22 @@
 //! Chooses the connections to evict when the memory budget is exceeded. This module does no I/O.
 //!
-//! The address that holds the most memory loses its largest connection. That repeats until enough memory is free. On a
-//! tie, the oldest connection goes first.
+//! The largest site of the largest key loses first. Among its clients, the address that holds the most memory loses its
+//! largest connection. That repeats until enough memory is free. On a tie, the oldest connection goes first.
+//!
+//! An address with 1/16 of the budget loses before any site. Otherwise it could spread its connections over the small
+//! sites, and make a popular one lose.
 //!
 //! An attacker with many addresses can hold less on each than a visitor needs for one request, so the visitor would be
 //! evicted first. To prevent that, the newest connections of addresses within their fair share are spared. Spared
 //! connections may fill only a part of the budget: otherwise a flood of new connections would evict all older ones.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap};
+use std::collections::{BinaryHeap, HashMap, VecDeque};
 use std::net::IpAddr;
+
+use scrimp_model::share::{Owner, Shares};
+
+use crate::limit::hosts::BUSY_PART;
 
 /// The fair share of an address is 1/64 of the budget.
 const SHARE_PART: usize = 64;
@@ -27,6 +34,8 @@ pub(crate) struct Candidate {
     /// The client's IPv4 address or IPv6 /64 network. `None` for a trusted proxy, each of whose connections counts as a
     /// separate client.
     pub(crate) network: Option<IpAddr>,
+    /// The site of the connection's latest request.
+    pub(crate) owner: Owner,
     pub(crate) bytes: usize,
 }
 
@@ -46,29 +55,61 @@ impl Holder {
     }
 }
 
-/// Returns the connections to evict in order to free `wanted` bytes of a budget of `limit` bytes. The first victim
-/// belongs to the address that holds the most.
+/// Returns the connections to evict in order to free `wanted` bytes of a budget of `limit` bytes, the first victim first.
 pub(crate) fn choose(candidates: Vec<Candidate>, wanted: usize, limit: usize) -> Vec<Candidate> {
-    let mut holders = holders(candidates, limit);
-    let mut ranking: BinaryHeap<_> =
-        holders.iter().enumerate().filter_map(|(index, holder)| Some((holder.rank()?, index))).collect();
+    let mut shares: Shares = candidates.iter().map(|connection| (connection.owner, connection.bytes)).collect();
+
+    let mut of_busy_addresses = VecDeque::new();
+    let mut of_sites: HashMap<Owner, VecDeque<Candidate>> = HashMap::new();
+    for (connection, held_by_address) in order_by_address(candidates, limit) {
+        let is_busy = held_by_address >= limit / BUSY_PART;
+        let queue = if is_busy { &mut of_busy_addresses } else { of_sites.entry(connection.owner).or_default() };
+        queue.push_back(connection);
+    }
 
     let mut victims = Vec::new();
     let mut freed = 0;
     while freed < wanted
-        && let Some((_, index)) = ranking.pop()
-        && let Some(victim) = holders[index].connections.pop()
+        && let Some(victim) = of_busy_addresses.pop_front().or_else(|| take_of_largest(&mut shares, &mut of_sites))
     {
-        holders[index].bytes -= victim.bytes;
-        if let Some(rank) = holders[index].rank() {
-            ranking.push((rank, index));
-        }
-
+        shares.subtract(victim.owner, victim.bytes);
         freed += victim.bytes;
         victims.push(victim);
     }
 
     victims
+}
+
+/// Takes the next connection of the largest site that has one left. Removes the other sites from `shares`.
+fn take_of_largest(shares: &mut Shares, queues: &mut HashMap<Owner, VecDeque<Candidate>>) -> Option<Candidate> {
+    loop {
+        let owner = shares.largest()?;
+        match queues.get_mut(&owner).and_then(VecDeque::pop_front) {
+            Some(connection) => return Some(connection),
+            None => shares.subtract(owner, usize::MAX),
+        }
+    }
+}
+
+/// Returns the connections that are not spared, in the order in which their addresses would lose them. Each comes with
+/// the bytes that its address holds at that point.
+fn order_by_address(candidates: Vec<Candidate>, limit: usize) -> Vec<(Candidate, usize)> {
+    let mut holders = holders(candidates, limit);
+    let mut ranking: BinaryHeap<_> =
+        holders.iter().enumerate().filter_map(|(index, holder)| Some((holder.rank()?, index))).collect();
+
+    let mut ordered = Vec::new();
+    while let Some(((held, _), index)) = ranking.pop()
+        && let Some(connection) = holders[index].connections.pop()
+    {
+        holders[index].bytes -= connection.bytes;
+        if let Some(rank) = holders[index].rank() {
+            ranking.push((rank, index));
+        }
+        ordered.push((connection, held));
+    }
+
+    ordered
 }
 
 /// Groups the connections by client address. Those that are exempt from eviction only add to their address's memory
@@ -107,6 +148,8 @@ fn holders(mut candidates: Vec<Candidate>, limit: usize) -> Vec<Holder> {
 
 #[cfg(test)]
 mod tests {
+    use scrimp_model::share::KeyOwner;
+
     use super::*;
 
     /// Returns the indices of the connections that are evicted to free `wanted` bytes of a 6,400-byte budget. `all` has
@@ -114,7 +157,7 @@ mod tests {
     fn victims(all: impl IntoIterator<Item = (u32, usize)>, wanted: usize) -> Vec<usize> {
         let candidate = |(at, (address, bytes)): (usize, (u32, usize))| {
             let network = (address > 0).then(|| IpAddr::from(address.to_be_bytes()));
-            Candidate { at, number: at as u64, network, bytes }
+            Candidate { at, number: at as u64, network, owner: Owner::default(), bytes }
         };
         choose(all.into_iter().enumerate().map(candidate).collect(), wanted, 6400).iter().map(|one| one.at).collect()
     }
@@ -124,6 +167,19 @@ mod tests {
         let all = [(1, 2000), (2, 1000), (2, 1500), (2, 1000), (2, 1000)];
         assert_eq!(victims(all, 1), [2]);
         assert_eq!(victims(all, 3000), [2, 1, 0], "the oldest goes first if two addresses hold the same");
+    }
+
+    #[test]
+    fn site_within_its_share_loses_nothing_to_a_crowd_at_another() {
+        let candidate = |at: usize, key: &str, bytes| {
+            let network = Some(IpAddr::from((at as u32).to_be_bytes()));
+            Candidate { at, number: at as u64, network, owner: KeyOwner::named(key).into(), bytes }
+        };
+        let mut all = vec![candidate(0, "shop", 300), candidate(1, "blog", 400)];
+        all.extend((2..600).map(|at| candidate(at, "evil", 10)));
+
+        let victims: Vec<usize> = choose(all, 420, 6400).iter().map(|victim| victim.at).collect();
+        assert_eq!(victims, [1, 2, 3], "only an address with 1/16 of the budget loses before the largest site");
     }
 
     #[test]

@@ -167,15 +167,15 @@ pub(super) fn counters(attack: &Attack<'_>) -> String {
     format!("{counted} clients counted")
 }
 
-/// Sends requests with `headers` that the backend never responds to, and keeps the newest `count` connections, until
-/// the balancer has evicted 100 for `reason`. Returns how many it has evicted.
+/// Sends `pipelined` requests with `headers` on each connection, which the backend never responds to. Keeps the newest
+/// `count` connections, until the balancer has evicted 100 for `reason`. Returns how many it has evicted.
 ///
 /// Meanwhile one customer waits for four such requests to the shop, and must lose none.
-fn occupy(attack: &Attack<'_>, headers: &str, count: usize, reason: &str) -> u64 {
+fn occupy(attack: &Attack<'_>, headers: &str, pipelined: usize, count: usize, reason: &str) -> u64 {
     let hang = |source, site| {
         let mut stream = connect(source, HTTP)?;
         // Ignore an error: it means that the balancer has refused the connection.
-        let _ = stream.write_all(request("GET", site, "/hang", headers).repeat(2).as_bytes());
+        let _ = stream.write_all(request("GET", site, "/hang", headers).repeat(pipelined).as_bytes());
         io::Result::Ok(stream)
     };
     let waiting = [(); 4].map(|()| hang(CUSTOMER, "shop").unwrap());
@@ -203,7 +203,7 @@ fn occupy(attack: &Attack<'_>, headers: &str, count: usize, reason: &str) -> u64
 
 /// Opens more connections than the balancer allows.
 pub(super) fn connections(attack: &Attack<'_>) -> String {
-    format!("{} connections evicted", occupy(attack, "", 2 * CONNECTIONS, "connection-ended"))
+    format!("{} connections evicted", occupy(attack, "", 1, 2 * CONNECTIONS, "connection-ended"))
 }
 
 /// Makes the balancer keep idle connections to each of many applications, until it closes some.
@@ -280,7 +280,7 @@ fn respond_in_parallel(server: &TcpListener, request: &str, count: usize) -> Vec
 /// Makes the balancer hold large heads: one for a retry, and the start of the next.
 pub(super) fn memory(attack: &Attack<'_>) -> String {
     let cookie = format!("cookie: {}\r\n", "x".repeat(31_000));
-    format!("{} connections evicted", occupy(attack, &cookie, CONNECTIONS * 9 / 10, "memory"))
+    format!("{} connections evicted", occupy(attack, &cookie, 2, CONNECTIONS * 9 / 10, "memory"))
 }
 
 /// Sends uploads of four times the size of all temporary files. Half of them are never finished, and the backend never
