@@ -28,6 +28,13 @@ fn version() -> String {
     option_env!("SCRIMP_COMMIT").map_or_else(|| version.to_owned(), |commit| format!("{version} ({commit})"))
 }
 
+/// Parses `--timeout` of `scrimp php`. FPM counts whole seconds, and would take 0 for no limit.
+fn script_timeout(text: &str) -> Result<Duration, String> {
+    let seconds = humantime::parse_duration(text).map_err(|error| error.to_string())?.as_secs();
+    let is_valid = (1..=24 * 3600).contains(&seconds);
+    if is_valid { Ok(Duration::from_secs(seconds)) } else { Err("write a duration from 1s to 24h".to_owned()) }
+}
+
 /// Parses `--watch`. A node would refuse other durations in each step of a deploy, even in its rollback.
 fn watch_duration(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
@@ -751,9 +758,12 @@ pub struct Php {
     /// Give a script the rest of the path, as in /index.php/admin. A rule for /admin does not cover that
     #[arg(long)]
     pub path_info: bool,
-    /// The maximum number of scripts that run at once, from 1 to 256
+    /// The number of scripts that run at once, from 1 to 256
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=256), value_hint = ValueHint::Other)]
     pub workers: u16,
+    /// Kill a script that runs longer than this, from 1s to 24h
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = script_timeout, value_hint = ValueHint::Other)]
+    pub timeout: Duration,
     /// The binary of PHP-FPM. The default is php-fpm, or else the highest version, such as php-fpm8.2
     #[arg(long, value_name = "PROGRAM", value_hint = ValueHint::ExecutablePath)]
     pub fpm: Option<PathBuf>,

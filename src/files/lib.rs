@@ -2,16 +2,19 @@
 //!
 //! [`Site::find`] chooses and opens the file. It uses `scrimp_sys::paths`, which keeps each path inside the directory.
 //! `respond` lets `tower-http` build the response: media type, 304 and ranges. `etag` hashes the content. [`Server`]
-//! accepts the connections.
+//! accepts the connections. [`htaccess`] keeps the directories closed that protect themselves.
 //!
 //! `scrimp php` chooses its files itself, and uses [`serve`] and [`send`].
 
 mod etag;
+pub mod htaccess;
+mod once_log;
 mod respond;
 mod server;
 mod site;
 
 pub use etag::EtagCache;
+pub use once_log::OnceLog;
 pub use respond::send;
 pub use server::{Server, listen, serve};
-pub use site::{FileRequest, LookupError, OpenedFile, Site, decode_path, is_hidden, with_slash};
+pub use site::{FileRequest, LookupError, OpenedFile, Site, is_hidden, with_slash};

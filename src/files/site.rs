@@ -10,11 +10,13 @@ use rustix::io::Errno;
 use scrimp_model::app::{AppSettings, PHP_EXTENSIONS};
 use scrimp_sys::paths::{Purpose, Resolved, is_refusal};
 
+use crate::{OnceLog, htaccess};
+
 /// The only name with a leading dot that is served (RFC 8615).
 const WELL_KNOWN: &str = ".well-known";
 
 /// A directory, and how it is served.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default)]
 pub struct Site {
     /// The path of the directory. Each request resolves it again, so a changed symbolic link takes effect at once.
     pub directory: PathBuf,
@@ -27,6 +29,8 @@ pub struct Site {
     /// During a deploy, the directory of the new release. Files that the current release lacks are looked up there,
     /// because pages from the newly started program already link to them.
     pub next: Option<Arc<Self>>,
+    /// The log for the effects of `.htaccess` files.
+    pub log: Arc<OnceLog>,
 }
 
 /// The parts of a request that choose a file.
@@ -59,8 +63,8 @@ pub enum LookupError {
     /// The path is a directory with an index, but lacks the trailing slash. Holds the redirect target: the client's
     /// path with that slash.
     Directory(String),
-    /// The requested path must not be served: it is malformed, or leads to a dotfile, a PHP script, or anything but a
-    /// readable regular file.
+    /// The requested path must not be served: it is malformed, or leads to a dotfile, a PHP script, a directory that
+    /// protects itself, or anything but a readable regular file.
     Refused,
     /// The file must not be published: other users have no permission to read it, or a link leads out of the directory.
     /// The error says how to fix that.
@@ -136,6 +140,7 @@ impl Site {
         request: FileRequest<'_>,
     ) -> Result<OpenedFile, LookupError> {
         let directory = Resolved::new(&self.directory, Purpose::Publish)?;
+        let root = directory.path();
 
         for (stem, suffix) in candidates {
             let name = format!("{stem}{suffix}").trim_start_matches('/').to_owned();
@@ -145,18 +150,11 @@ impl Site {
                 Err(error) => return Err(error),
             };
 
+            let real = found.path();
             let is_bypass = self.settings.rules.iter().any(|rule| rule.protects() || rule.respond.is_some())
-                && found
-                    .path()
-                    .strip_prefix(directory.path())
-                    .map_or(true, |real| self.bypasses_rule(url, &name, real));
-
-            // Never serve the source code of a PHP script, because it often contains passwords.
-            let is_script = found
-                .path()
-                .extension()
-                .is_some_and(|extension| PHP_EXTENSIONS.iter().any(|script| extension.eq_ignore_ascii_case(script)));
-            if is_bypass || is_script {
+                && real.strip_prefix(&root).map_or(true, |real| self.bypasses_rule(url, &name, real));
+            let is_protected = htaccess::is_protected(&root, &root.join(&name), &real, &self.log);
+            if is_bypass || is_protected || is_script(&real) {
                 return Err(LookupError::Refused);
             }
 
@@ -195,14 +193,22 @@ impl Site {
     }
 }
 
+/// Returns whether `file` is a PHP script or an editor's backup of one. Its source code often contains passwords.
+fn is_script(file: &Path) -> bool {
+    const BACKUP_SUFFIXES: [&str; 6] = ["~", ".bak", ".old", ".orig", ".save", ".swp"];
+
+    let name = file.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+    let original = BACKUP_SUFFIXES.iter().find_map(|suffix| name.strip_suffix(suffix)).unwrap_or(&name);
+    original.rsplit_once('.').is_some_and(|(_, extension)| PHP_EXTENSIONS.contains(&extension))
+}
+
 fn has_extension(path: &str) -> bool {
     path.rsplit('/').next().is_some_and(|last| last.contains('.'))
 }
 
 /// Decodes a path once, and drops its empty segments: `/a//b%20c/` becomes `/a/b c`, and `/` the empty string. Returns
 /// `None` if a name is hidden, is not UTF-8, or contains a slash or a zero byte.
-#[must_use]
-pub fn decode_path(path: &str) -> Option<String> {
+fn decode_path(path: &str) -> Option<String> {
     let mut decoded = String::with_capacity(path.len());
     for segment in path.strip_prefix('/')?.split('/').filter(|segment| !segment.is_empty()) {
         let name = percent_decode_str(segment).decode_utf8().ok()?;

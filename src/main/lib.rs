@@ -173,6 +173,7 @@ async fn php(args: &args::Php) -> ExitCode {
         scripts: &args.scripts,
         has_path_info: args.path_info,
         workers: args.workers,
+        timeout: args.timeout,
         fpm: args.fpm.as_deref(),
         port: port.as_deref(),
         search_path: &path,

@@ -186,6 +186,7 @@ fn site(app: &App, files: &FilesConfig) -> Site {
         stripped: stripped_paths.iter().map(prefix).collect(),
         settings: Arc::clone(&app.settings),
         next: None,
+        log: Arc::default(),
     }
 }
 

@@ -4,7 +4,7 @@
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -39,22 +39,25 @@ pub(crate) struct Client {
     /// One permit per PHP worker. Requests queue here rather than in the socket's backlog, so that no script runs for a
     /// visitor who has already disconnected.
     workers: Arc<Semaphore>,
+    /// The time after which FPM kills a script.
+    timeout: Duration,
 }
 
 impl Client {
-    pub(crate) fn new(socket: PathBuf, workers: u16) -> Self {
-        Self { socket, workers: Arc::new(Semaphore::new(workers.into())) }
+    pub(crate) fn new(socket: PathBuf, workers: u16, timeout: Duration) -> Self {
+        Self { socket, workers: Arc::new(Semaphore::new(workers.into())), timeout }
     }
 
     /// Sends `head`, the result of [`encode_head`], and uploads the body in a background task, because a script may
     /// respond before it has read the body.
     pub(crate) async fn send(&self, head: &[u8], body: Incoming) -> io::Result<Output> {
         let worker = Arc::clone(&self.workers).acquire_owned().await.map_err(io::Error::other)?;
+        let deadline = Instant::now() + self.timeout;
         let (reader, mut writer) = UnixStream::connect(&self.socket).await?.into_split();
         writer.write_all(head).await?;
 
         let upload = Some(AbortOnDropHandle::new(tokio::spawn(upload(body, writer))));
-        Ok(Output { reader: BufReader::new(reader), upload, has_crashed: false, _worker: worker })
+        Ok(Output { reader: BufReader::new(reader), upload, has_crashed: false, deadline, _worker: worker })
     }
 }
 
@@ -108,6 +111,8 @@ pub(crate) struct Output {
     upload: Option<AbortOnDropHandle<()>>,
     /// Whether a fatal error has aborted the script.
     pub(crate) has_crashed: bool,
+    /// The earliest time at which FPM kills the script.
+    deadline: Instant,
     _worker: OwnedSemaphorePermit,
 }
 
@@ -117,7 +122,7 @@ impl Output {
     pub(crate) async fn next(&mut self) -> io::Result<Option<Bytes>> {
         loop {
             let record = self.read_record().await.map_err(|error| match error.kind() {
-                ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => io::Error::other("its worker has died"),
+                ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => self.lost_worker(),
                 _ => error,
             });
 
@@ -137,6 +142,15 @@ impl Output {
                 }
                 _ => {}
             }
+        }
+    }
+
+    /// Returns the error for a connection that has closed before the script has finished.
+    fn lost_worker(&self) -> io::Error {
+        if Instant::now() >= self.deadline {
+            io::Error::other("it was killed at the time limit. If it needs longer, raise --timeout")
+        } else {
+            io::Error::other("its worker has died")
         }
     }
 

@@ -99,13 +99,13 @@ pub(crate) struct Fpm {
 
 impl Fpm {
     /// Starts FPM, and waits until it accepts connections.
-    pub(crate) async fn start(program: &Path, workers: u16) -> io::Result<Self> {
+    pub(crate) async fn start(program: &Path, workers: u16, script_timeout: Duration) -> io::Result<Self> {
         let directory =
             tempfile::Builder::new().prefix("scrimp-php-").permissions(Permissions::from_mode(0o700)).tempdir()?;
         let lock = File::open(directory.path())?;
         lock.lock()?;
 
-        fs::write(directory.path().join("fpm.conf"), configuration(workers))?;
+        fs::write(directory.path().join("fpm.conf"), configuration(workers, script_timeout))?;
 
         // FPM needs some setup between fork and exec, which safe Rust cannot do. So start `scrimp fpm`, which does that
         // setup in `become_fpm`.
@@ -162,8 +162,13 @@ impl Fpm {
 }
 
 /// Returns the text of `fpm.conf`. It sets nothing of PHP itself, which `php.ini` and `.user.ini` configure.
-/// `error_log` is unused, because FPM is started with `--force-stderr`.
-fn configuration(workers: u16) -> String {
+///
+/// - `error_log` is unused, because FPM is started with `--force-stderr`.
+/// - All workers always run. With `pm = ondemand`, FPM starts too few for requests that arrive together (PHP's bug 69724).
+/// - A worker is replaced after 1,000 requests, which returns the memory that an extension has leaked.
+/// - FPM kills a script that hangs, even after its response. PHP's `max_execution_time` does not count time spent waiting.
+fn configuration(workers: u16, script_timeout: Duration) -> String {
+    let timeout_seconds = script_timeout.as_secs();
     format!(
         "[global]
 error_log = /dev/null
@@ -173,8 +178,11 @@ process_control_timeout = {STOP_SECONDS}
 [site]
 listen = fpm.sock
 listen.backlog = 511
-pm = ondemand
+pm = static
 pm.max_children = {workers}
+pm.max_requests = 1000
+request_terminate_timeout = {timeout_seconds}
+request_terminate_timeout_track_finished = yes
 clear_env = no
 catch_workers_output = yes
 decorate_workers_output = no

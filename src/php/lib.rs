@@ -18,6 +18,7 @@ use std::net::Ipv4Addr;
 use std::num::NonZeroU16;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub use fpm::become_fpm;
 use tokio::signal::unix::{SignalKind, signal};
@@ -37,6 +38,8 @@ pub struct Options<'a> {
     pub has_path_info: bool,
     /// Maximum number of scripts that run at once.
     pub workers: u16,
+    /// The time after which a script is killed, in whole seconds.
+    pub timeout: Duration,
     /// The binary of PHP-FPM. With `None`, it is searched for in `PATH` and `/usr/sbin`.
     pub fpm: Option<&'a Path>,
     /// The value of the environment variable `PORT`.
@@ -56,6 +59,11 @@ pub enum Error {
     Failed(#[from] io::Error),
 }
 
+/// Writes a line to the program's log.
+fn print_hint(line: &str) {
+    scrimp_report::log::print_error(format_args!("scrimp php: {line}"));
+}
+
 /// Serves until SIGTERM or SIGINT, and then finishes the open requests.
 ///
 /// # Errors
@@ -72,13 +80,15 @@ pub async fn run(options: Options<'_>) -> Result<(), Error> {
         return Err(invalid("scripts must not run as root: give the program a user, with --user or user = \"NAME\""));
     }
 
+    root.log_protections();
+
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
 
-    let mut fpm = Fpm::start(&program, options.workers).await?;
+    let mut fpm = Fpm::start(&program, options.workers, options.timeout).await?;
     let listener = scrimp_files::listen((Ipv4Addr::LOCALHOST, port.get()).into())
         .map_err(|error| io::Error::other(format!("cannot listen at 127.0.0.1:{port}: {error}")))?;
-    let site = Arc::new(Site::new(root, fastcgi::Client::new(fpm.socket(), options.workers)));
+    let site = Arc::new(Site::new(root, fastcgi::Client::new(fpm.socket(), options.workers, options.timeout)));
 
     let mut is_stopping = false;
     let stop = async {

@@ -1,8 +1,8 @@
 //! Responds to one request, with a static file or the output of a script.
 
-use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -15,9 +15,9 @@ use parking_lot::Mutex;
 use scrimp_files::EtagCache;
 use scrimp_report::log::{self, Limiter};
 
-use crate::cgi;
 use crate::fastcgi::{self, Client, Output};
 use crate::root::{DocumentRoot, Script, Target};
+use crate::{cgi, print_hint};
 
 /// Minimum time between two log lines about failed requests.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -43,9 +43,10 @@ impl Site {
         }
 
         let response = match self.root.find(request.uri().path()) {
-            Ok(Target::Script(script)) => Ok(self.run(&script, request).await.unwrap_or_else(|error| {
-                self.fail(StatusCode::BAD_GATEWAY, format_args!("{}: {error}", script.name.escape_debug()))
-            })),
+            Ok(Target::Script(script)) => Ok(self
+                .run(&script, request)
+                .await
+                .unwrap_or_else(|error| self.fail(StatusCode::BAD_GATEWAY, format_args!("{}: {error}", script.name)))),
             Ok(Target::File(found)) => scrimp_files::send(found, &self.etags, request.map(drop))
                 .await
                 .map(|sent| sent.map(BodyExt::boxed_unsync)),
@@ -57,7 +58,7 @@ impl Site {
         response.unwrap_or_else(|error| self.fail(StatusCode::INTERNAL_SERVER_ERROR, format_args!("{error}")))
     }
 
-    async fn run(&self, script: &Script, request: Request<Incoming>) -> io::Result<Response<Body>> {
+    async fn run(self: &Arc<Self>, script: &Script, request: Request<Incoming>) -> io::Result<Response<Body>> {
         let (request, body) = request.into_parts();
         // Require a `Content-Length`, because FPM would treat a chunked body as empty.
         let Some(length) = body.size_hint().exact() else { return Ok(empty(StatusCode::LENGTH_REQUIRED)) };
@@ -65,32 +66,57 @@ impl Site {
             return Ok(empty(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE));
         };
 
-        let mut output = self.fpm.send(&head, body).await?;
+        let output = self.fpm.send(&head, body).await?;
 
-        // Read until the response head is complete. The bytes after it are the beginning of the body.
-        let mut received = BytesMut::new();
-        loop {
-            let bytes = output.next().await?.ok_or_else(|| io::Error::other("it has sent no response"))?;
-            received.extend_from_slice(&bytes);
-            if let Some((response, head_length)) = cgi::parse_head(&received).map_err(io::Error::other)? {
-                return Ok(with_body(response, &request.method, received.split_off(head_length).freeze(), output));
-            }
-        }
+        // Wait in a task that survives the visitor's departure, because the script keeps its worker. Otherwise more
+        // requests would pass to FPM's backlog, and run long after their visitors have left.
+        let started = tokio::spawn(read_head(output)).await??;
+
+        let site = Arc::clone(self);
+        let name = script.name.clone();
+        let on_abort = move |error: &io::Error| site.warn(format_args!("a response is cut short: {name}: {error}"));
+        Ok(with_body(started, &request.method, on_abort))
     }
 
-    /// Logs `cause`, at most once per [`LOG_INTERVAL`], and returns an empty response with `status`.
-    fn fail(&self, status: StatusCode, cause: std::fmt::Arguments<'_>) -> Response<Body> {
-        if self.warnings.lock().pass("request", Instant::now()).is_some() {
-            log::print_error(format_args!("scrimp php: a request gets {}: {cause}", status.as_u16()));
-        }
-
+    /// Logs `cause`, and returns an empty response with `status`.
+    fn fail(&self, status: StatusCode, cause: fmt::Arguments<'_>) -> Response<Body> {
+        self.warn(format_args!("a request gets {}: {cause}", status.as_u16()));
         empty(status)
+    }
+
+    /// Logs `line`, unless another one was logged within [`LOG_INTERVAL`].
+    fn warn(&self, line: fmt::Arguments<'_>) {
+        if self.warnings.lock().pass("request", Instant::now()).is_some() {
+            print_hint(&log::escape(&line.to_string()));
+        }
     }
 }
 
-/// Adds a body that streams `first` and then the rest of the script's `output`. If the worker dies or the script has a
-/// fatal error, the body is aborted, so that the client does not take it for complete.
-fn with_body(head: Response<()>, method: &Method, first: Bytes, mut output: Output) -> Response<Body> {
+/// A script that has sent the head of its response.
+struct Started {
+    head: Response<()>,
+    /// The beginning of the body, which has arrived with the head.
+    first: Bytes,
+    output: Output,
+}
+
+/// Reads a script's output until the head of its response is complete.
+async fn read_head(mut output: Output) -> io::Result<Started> {
+    let mut received = BytesMut::new();
+    loop {
+        let bytes = output.next().await?.ok_or_else(|| io::Error::other("it has sent no response"))?;
+        received.extend_from_slice(&bytes);
+
+        if let Some((head, head_length)) = cgi::parse_head(&received).map_err(io::Error::other)? {
+            return Ok(Started { head, first: received.split_off(head_length).freeze(), output });
+        }
+    }
+}
+
+/// Returns a response whose body streams the script's output. If the worker dies or the script has a fatal error, it
+/// calls `on_abort` and aborts the body, so that the client does not take it for complete.
+fn with_body(started: Started, method: &Method, on_abort: impl FnOnce(&io::Error) + Send + 'static) -> Response<Body> {
+    let Started { head, first, mut output } = started;
     let status = head.status();
 
     // A response without a body, or with a `Content-Length`, can be complete while its script still runs. In that case
@@ -114,6 +140,8 @@ fn with_body(head: Response<()>, method: &Method, first: Bytes, mut output: Outp
                 Err(error) => break error,
             }
         };
+
+        on_abort(&error);
         let _ = sender.send(Err(error)).await;
     });
 

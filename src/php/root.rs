@@ -1,15 +1,23 @@
 //! Chooses the file that serves a request's path. It looks up the path's segments on the disk, and never searches the
 //! path for the text `.php`.
 
+use std::borrow::Cow;
+use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use percent_encoding::percent_decode_str;
 use rustix::fs::{Mode, OFlags};
-use scrimp_files::{OpenedFile, decode_path, is_hidden};
+use scrimp_files::{OnceLog, OpenedFile, htaccess, is_hidden};
+
+use crate::print_hint;
 
 /// The front controller: the script that handles each path that matches no file.
 const INDEX: &str = "/index.php";
+
+/// Maximum number of directory entries that are searched for `.htaccess` files at the start. That takes about 10 ms.
+const SURVEYED_ENTRIES_MAX: usize = 2000;
 
 /// A directory of scripts and static files.
 #[derive(Debug)]
@@ -20,6 +28,10 @@ pub(crate) struct DocumentRoot {
     /// symlinks resolved.
     scripts: Vec<PathBuf>,
     has_path_info: bool,
+    /// The log for the effects of `.htaccess` files.
+    protections: OnceLog,
+    /// The log for scripts that may not run. It has its own limit, because a vulnerability scanner can reach that.
+    refusals: OnceLog,
 }
 
 /// The result of looking up a request's path.
@@ -39,8 +51,8 @@ pub(crate) struct Script {
     pub(crate) name: String,
     /// The script's file, with links resolved.
     pub(crate) file: PathBuf,
-    /// The part of the request's path that follows the script's name. May be empty.
-    pub(crate) path_info: String,
+    /// The decoded part of the request's path that follows the script's name. May be empty.
+    pub(crate) path_info: Vec<u8>,
 }
 
 impl DocumentRoot {
@@ -52,7 +64,13 @@ impl DocumentRoot {
             given.canonicalize().map_err(|error| format!("cannot open {}: {error}: {HINT}", given.display()))?;
         check_is_no_release(&directory)?;
 
-        let mut root = Self { directory, scripts: Vec::new(), has_path_info };
+        let mut root = Self {
+            directory,
+            scripts: Vec::new(),
+            has_path_info,
+            protections: OnceLog::new(print_hint),
+            refusals: OnceLog::new(print_hint),
+        };
 
         for path in scripts {
             let named = root.join(path);
@@ -75,7 +93,11 @@ impl DocumentRoot {
             root.scripts.extend([named, real]);
         }
 
-        match root.file(INDEX, "") {
+        if htaccess::is_closed(&root.directory, &root.protections) {
+            return Err(format!("the .htaccess of {} closes the whole site: {HINT}", root.directory.display()));
+        }
+
+        match root.file(INDEX, &[]) {
             Ok(Some(Target::Script(script))) if File::open(&script.file).is_ok() => Ok(root),
             Ok(None) => Err(format!("{} has no index.php: {HINT}", root.directory.display())),
             _ => Err(format!(
@@ -85,23 +107,54 @@ impl DocumentRoot {
         }
     }
 
+    /// Logs the effect of the `.htaccess` files near the top, so that the user learns of a restriction that is not
+    /// applied before a visitor does. Uses blocking disk I/O.
+    pub(crate) fn log_protections(&self) {
+        let mut directories = VecDeque::from([self.directory.clone()]);
+        let mut entries_left = SURVEYED_ENTRIES_MAX;
+
+        while let Some(directory) = directories.pop_front() {
+            let Ok(entries) = fs::read_dir(&directory) else { continue };
+            if htaccess::is_closed(&directory, &self.protections) {
+                continue;
+            }
+
+            for entry in entries.flatten().take(entries_left) {
+                entries_left -= 1;
+                if !is_hidden(&entry.file_name().to_string_lossy()) && entry.path().is_dir() {
+                    directories.push_back(entry.path());
+                }
+            }
+        }
+    }
+
     /// Returns the target of a percent-encoded path. Uses blocking disk I/O.
     pub(crate) fn find(&self, escaped: &str) -> io::Result<Target> {
-        let Some(path) = decode_path(escaped) else { return Ok(Target::Nothing) };
-        let slash = if escaped.ends_with('/') { "/" } else { "" };
+        let Some(segments) = decode_segments(escaped) else { return Ok(Target::Nothing) };
+        let has_slash = escaped.ends_with('/');
 
-        // Find the first segment that is not a directory. If all are directories, look for an index in the last one.
-        let mut ends = path.match_indices('/').skip(1).map(|(at, _)| at).chain([path.len()]);
-        let found = match ends.find(|end| !self.join(&path[..*end]).is_dir()) {
-            Some(end) => self.file(&path[..end], &format!("{}{slash}", &path[end..]))?,
-            None => self.index(&path)?.map(|index| if slash.is_empty() { Target::AddSlash } else { index }),
-        };
+        // Look up the segments until one is not a directory. The later ones name no file, but belong to a script.
+        let mut path = String::new();
+        for (at, segment) in segments.iter().enumerate() {
+            let Some(name) = as_file_name(segment) else { return Ok(Target::Nothing) };
+            path.push('/');
+            path.push_str(name);
 
-        found.map_or_else(|| self.front_controller(&path), Ok)
+            if !self.join(&path).is_dir() {
+                let rest = join_segments(&segments[at + 1..], has_slash);
+                return self.file(&path, &rest)?.map_or_else(|| self.front_controller(&path), Ok);
+            }
+        }
+
+        match self.index(&path)? {
+            Some(index) if has_slash => Ok(index),
+            Some(_) => Ok(Target::AddSlash),
+            None => self.front_controller(&path),
+        }
     }
 
     fn front_controller(&self, path: &str) -> io::Result<Target> {
-        let Some(Target::Script(script)) = self.file(INDEX, "")? else {
+        let Some(Target::Script(script)) = self.file(INDEX, &[])? else {
             return Err(io::Error::other("index.php is gone"));
         };
 
@@ -115,7 +168,7 @@ impl DocumentRoot {
     fn index(&self, directory: &str) -> io::Result<Option<Target>> {
         for name in [INDEX, "/index.html"] {
             if let Some(target @ (Target::Script(_) | Target::File(_))) =
-                self.file(&format!("{directory}{name}"), "")?
+                self.file(&format!("{directory}{name}"), &[])?
             {
                 return Ok(Some(target));
             }
@@ -125,7 +178,7 @@ impl DocumentRoot {
 
     /// Looks up the file `name`, and returns how to serve it. `rest` is the part of the request's path after `name`.
     /// Returns `None` if the file does not exist, or if it is a static file and `rest` is not empty.
-    fn file(&self, name: &str, rest: &str) -> io::Result<Option<Target>> {
+    fn file(&self, name: &str, rest: &[u8]) -> io::Result<Option<Target>> {
         self.examine(name, rest).or_else(|error| match error.kind() {
             ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename => Ok(None),
             ErrorKind::PermissionDenied => Ok(Some(Target::Nothing)),
@@ -134,15 +187,23 @@ impl DocumentRoot {
         })
     }
 
-    fn examine(&self, name: &str, rest: &str) -> io::Result<Option<Target>> {
+    fn examine(&self, name: &str, rest: &[u8]) -> io::Result<Option<Target>> {
         let named = self.join(name);
         let real = named.canonicalize()?;
         if self.is_below_dot(&real) || !fs::metadata(&real)?.is_file() {
             return Ok(Some(Target::Nothing));
         }
 
-        if self.may_run(&named) && self.may_run(&real) && (rest.is_empty() || self.has_path_info) {
-            return Ok(Some(Target::Script(Script { name: name.to_owned(), file: real, path_info: rest.to_owned() })));
+        if htaccess::is_protected(&self.directory, &named, &real, &self.protections) {
+            return Ok(Some(Target::Nothing));
+        }
+
+        if is_script(&named) && is_script(&real) {
+            let script = Script { name: name.to_owned(), file: real, path_info: rest.to_owned() };
+            let Some(refusal) = self.refusal(&script) else { return Ok(Some(Target::Script(script))) };
+
+            self.refusals.write(refusal);
+            return Ok(Some(Target::Nothing));
         }
         if is_source(&named) || is_source(&real) {
             return Ok(Some(Target::Nothing));
@@ -163,9 +224,27 @@ impl DocumentRoot {
         self.directory.join(path.trim_start_matches('/'))
     }
 
-    fn may_run(&self, file: &Path) -> bool {
-        file.extension().is_some_and(|extension| extension == "php")
-            && (file.parent() == Some(&self.directory) || self.scripts.iter().any(|path| file.starts_with(path)))
+    /// Returns why `script` may not run, with the flag that allows it. Returns `None` if it may run.
+    fn refusal(&self, script: &Script) -> Option<String> {
+        // A visitor may have chosen the name of an upload, and the user may paste the hint into a shell.
+        let name = shlex::try_quote(&script.name).unwrap_or_default();
+
+        if !script.file.starts_with(&self.directory) {
+            let directory = self.directory.display();
+            Some(format!(
+                "{name} may not run, because a link leads out of {directory}. Unless it is an upload, copy it there"
+            ))
+        } else if !self.may_run(&self.join(&script.name)) || !self.may_run(&script.file) {
+            Some(format!("{name} may not run. Unless it is an upload, add --scripts {name}"))
+        } else if !script.path_info.is_empty() && !self.has_path_info {
+            Some(format!("{name} gets no request with more path after its name. If it needs that, add --path-info"))
+        } else {
+            None
+        }
+    }
+
+    fn may_run(&self, script: &Path) -> bool {
+        script.parent() == Some(&self.directory) || self.scripts.iter().any(|path| script.starts_with(path))
     }
 
     /// Returns whether a file has a hidden name, or is in a hidden directory. The document root and its ancestors are
@@ -174,6 +253,37 @@ impl DocumentRoot {
         let shared = real.iter().zip(&self.directory).take_while(|(one, other)| one == other).count();
         real.iter().skip(shared).any(|name| is_hidden(&name.to_string_lossy()))
     }
+}
+
+/// Decodes the segments of a path once, and drops the empty ones. Returns `None` for a zero byte, and for the names `.`
+/// and `..`, even between encoded slashes. Other servers resolve those, so scripts do not expect them.
+fn decode_segments(path: &str) -> Option<Vec<Cow<'_, [u8]>>> {
+    let segments = path.strip_prefix('/')?.split('/').filter(|segment| !segment.is_empty());
+    let segments: Vec<Cow<'_, [u8]>> = segments.map(|segment| percent_decode_str(segment).into()).collect();
+
+    let mut names = segments.iter().flat_map(|segment| segment.split(|byte| *byte == b'/'));
+    let is_malformed = names.any(|name| matches!(name, b"." | b"..") || name.contains(&0));
+    (!is_malformed).then_some(segments)
+}
+
+/// Returns a decoded segment as a name to look up on the disk. Returns `None` if it is hidden, is not UTF-8, or has a
+/// slash.
+fn as_file_name(segment: &[u8]) -> Option<&str> {
+    str::from_utf8(segment).ok().filter(|name| !is_hidden(name) && !name.contains('/'))
+}
+
+/// Returns the segments with a slash before each, and with another at the end if `has_slash` is set.
+fn join_segments(segments: &[Cow<'_, [u8]>], has_slash: bool) -> Vec<u8> {
+    let mut path = Vec::new();
+    for segment in segments {
+        path.push(b'/');
+        path.extend_from_slice(segment);
+    }
+
+    if has_slash {
+        path.push(b'/');
+    }
+    path
 }
 
 /// Fails if serving `directory` would publish a release, whose site file and deploy script are no files for visitors.
@@ -190,6 +300,10 @@ fn check_is_no_release(directory: &Path) -> Result<(), String> {
         )),
         None => Ok(()),
     }
+}
+
+fn is_script(file: &Path) -> bool {
+    file.extension().is_some_and(|extension| extension == "php")
 }
 
 /// Returns whether a file's name suggests PHP source code or a backup of it: `a.phtml`, `a.php.bak`, `a.php~`, `a.inc`.

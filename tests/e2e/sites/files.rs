@@ -264,6 +264,34 @@ fn tag_depends_only_on_the_content() {
 }
 
 #[test]
+fn protected_directories_and_backups_of_scripts_are_not_served() {
+    let cluster = Cluster::new();
+    let root = cluster.path("site");
+    write(
+        &root,
+        &["data/db.sqlite", "data/old/index.html", "mixed/a.css", "lib/a.php.bak", "lib/a.php~", "a.php.html"],
+    );
+    fs::write(root.join("data/.htaccess"), "Require all denied").unwrap();
+    fs::write(root.join("mixed/.htaccess"), "Deny from all\nAllow from 192.0.2.1").unwrap();
+    symlink("data/old", root.join("link")).unwrap();
+
+    let at = cluster.listen();
+    let lb = cluster.balancer("lb", "");
+    let web = cluster.start("backend", "web", &app(&cluster, at, "site", "site", ""), &[]);
+    lb.wait_ready_backends("site", 1);
+
+    for path in ["/data/db.sqlite", "/data/old", "/data/old/", "/link/", "/lib/a.php.bak", "/lib/a.php~"] {
+        assert_eq!(get(at, "site", path), "404", "{path}");
+    }
+    for name in ["mixed/a.css", "a.php.html"] {
+        assert_eq!(get(at, "site", &format!("/{name}")), name);
+    }
+
+    eventually("the log has the warning", || web.log().contains("mixed/.htaccess has a restriction"));
+    assert_eq!(web.log().matches("data/.htaccess denies all clients").count(), 1, "{}", web.log());
+}
+
+#[test]
 fn rules_see_the_extension_of_the_file_and_no_php_is_served() {
     let cluster = Cluster::new();
     let (at, lb) = (cluster.listen(), cluster.balancer("lb", ""));

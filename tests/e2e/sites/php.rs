@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use std::os::unix::fs::symlink;
 use std::process::Command;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use scrimp_model::testing::test_seed;
@@ -18,7 +18,7 @@ use tempfile::TempDir;
 /// The scripts that may run with `--scripts /admin`.
 const ALLOWED: [&str; 4] = ["index.php", "page.php", "admin/index.php", "admin/İ.php"];
 /// Files that must neither run nor be sent.
-const SECRETS: [&str; 25] = [
+const SECRETS: [&str; 31] = [
     "a.module",
     "a.inc~",
     "wp-config.bak",
@@ -44,11 +44,25 @@ const SECRETS: [&str; 25] = [
     "../shared/.env",
     "../shared/index.php",
     "../a.php",
+    "data/a.jpg",
+    "data/index.html",
+    "data/docs/a.jpg",
+    "admin/data/a.php",
+    "../shared/data/a.jpg",
+    "../shared/data/docs/a.jpg",
+];
+/// The `.htaccess` files, by their directories.
+const PROTECTIONS: [(&str, &str); 5] = [
+    ("data", "<IfModule mod_version.c>\n<IfVersion >= 2.3>\nRequire all denied\n</IfVersion>\n</IfModule>"),
+    ("data/docs", "Require all granted"),
+    ("admin/data", "Deny from all"),
+    ("../shared/data", "Require all denied"),
+    ("up", "<FilesMatch \"php$\">\nRequire all denied\n</FilesMatch>"),
 ];
 /// Files that may be sent, but must not run.
 const UPLOADS: [&str; 6] =
     ["a.jpg", "admin/a.jpg", "up/a.jpg", "docs/index.html", ".well-known/a.jpg", "../shared/a.jpg"];
-const LINKS: [(&str, &str); 11] = [
+const LINKS: [(&str, &str); 14] = [
     ("out", "../shared"),
     ("admin/out", "../../shared"),
     ("admin/up", "../up"),
@@ -60,6 +74,9 @@ const LINKS: [(&str, &str); 11] = [
     ("up/page.jpg", "../page.php"),
     ("up/index.html", "../page.php"),
     ("far.php", "../a.php"),
+    ("up/data.jpg", "../data/a.jpg"),
+    ("deep", "../shared/data/docs"),
+    ("data/up", "../up"),
 ];
 /// Prints the server's variables, and which file has run.
 const REPORT: &str = "<?php echo json_encode(['ran' => __FILE__] + $_SERVER, JSON_INVALID_UTF8_SUBSTITUTE);";
@@ -90,15 +107,31 @@ impl Php {
             )
             .unwrap();
         }
+        for (name, text) in PROTECTIONS {
+            fs::write(root.join(name).join(".htaccess"), text).unwrap();
+        }
         LINKS
             .iter()
             .chain(&[("../current", "v1")])
             .for_each(|(name, target)| symlink(target, root.join(name)).unwrap());
         assert!(Command::new("mkfifo").arg(root.join("pipe")).status().unwrap().success());
-        let process =
-            command(&directory, &format!("current --scripts /admin {flags}")).env("PORT", port.to_string()).spawn();
+
+        let log = fs::File::create(directory.path().join("log")).unwrap();
+        let mut command = command(&directory, &format!("current --scripts /admin {flags}"));
+        let process = command.env("PORT", port.to_string()).stderr(log).spawn();
         eventually("it listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
         Self { process: Running(process.unwrap()), port, directory }
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(self.directory.path().join("log")).unwrap()
+    }
+
+    /// Returns the script that has responded to a GET of `path`, or else the status.
+    fn outcome(&self, path: &str) -> String {
+        let response = self.ask(&format!("GET {path} HTTP/1.0"));
+        let script = self.report(&response).and_then(|report| Some(report["ran"].as_str()?.to_owned()));
+        script.unwrap_or_else(|| response[9..12].to_owned())
     }
 
     fn add(&self, name: &str, code: &str) {
@@ -132,7 +165,7 @@ fn each_path_gets_the_file_of_the_reference() {
     // Remove the `current` link, to show that it is resolved only at startup.
     fs::remove_file(php.directory.path().join("current")).unwrap();
     for (expected, paths) in [
-        ("index.php", "/ /index.php /post/1 /up/ /missing.php /a.jpg/x.php /dir.php /out/"),
+        ("index.php", "/ /index.php /post/1 /up/ /missing.php /a.jpg/x.php /dir.php /out/ /wiki/.NET /api/a%2Fb"),
         ("admin/index.php", "/admin/ //admin//index.ph%70"),
         ("200", "/a.jpg /docs/ /.well-known/a.jpg /out/a.jpg"),
         ("301", "/admin /docs"),
@@ -142,12 +175,7 @@ fn each_path_gets_the_file_of_the_reference() {
         ),
     ] {
         for path in paths.split(' ') {
-            let response = php.ask(&format!("GET {path} HTTP/1.0"));
-            assert_eq!(
-                php.report(&response).map_or_else(|| response[9..12].into(), |report| report["ran"].clone()),
-                expected,
-                "{path}"
-            );
+            assert_eq!(php.outcome(path), expected, "{path}");
         }
     }
     php.add("large.php", "header('X: ' . str_repeat('a', 70000));");
@@ -176,12 +204,135 @@ fn each_path_gets_the_file_of_the_reference() {
 
 #[test]
 #[ignore = "interop: needs PHP-FPM"]
+fn directory_that_protects_itself_stays_closed() {
+    let php = Php::start("");
+    let warning = "v1/up/.htaccess has a restriction that scrimp does not apply";
+    assert!(php.log().contains(warning), "no warning before the first request: {}", php.log());
+
+    let closed =
+        "/data/a.jpg /data/docs/a.jpg /data/up/a.jpg /admin/data/a.php /up/data.jpg /out/data/a.jpg /deep/a.jpg";
+    for path in closed.split(' ') {
+        assert_eq!(php.outcome(path), "404", "{path}");
+    }
+    assert_eq!(php.outcome("/up/a.jpg"), "200");
+    for line in [warning, "v1/data/.htaccess denies all clients"] {
+        assert_eq!(php.log().matches(line).count(), 1, "{}", php.log());
+    }
+
+    // A new file takes effect at once, even one that cannot be read.
+    assert!(Command::new("mkfifo").arg(php.directory.path().join("v1/docs/.htaccess")).status().unwrap().success());
+    assert_eq!(php.outcome("/docs/index.html"), "404");
+}
+
+#[test]
+#[ignore = "interop: needs PHP-FPM"]
+fn rest_of_a_path_belongs_to_the_script() {
+    let php = Php::start("--path-info");
+    php.add("remote.php", "echo $_SERVER['REQUEST_METHOD'], ' ', rawurlencode($_SERVER['PATH_INFO']);");
+
+    for (line, expected) in [
+        ("MOVE /remote.php/dav/uploads/ann/1/.file", "MOVE /dav/uploads/ann/1/.file"),
+        ("GET /remote.php/.NET", "GET /.NET"),
+        ("GET /remote.php/page/A%2FB", "GET /page/A/B"),
+        ("GET /remote.php/caf%E9", "GET /caf%E9"),
+    ] {
+        let response = php.ask(&format!("{line} HTTP/1.0")).replace("%2F", "/");
+        assert!(response.ends_with(expected), "{line}: {response}");
+    }
+    for path in
+        ["/.env", "/admin/.a.php/x", "/up%2Fa.jpg", "/remote.php/../page.php", "/remote.php/a%2F..", "/remote.php/%00"]
+    {
+        assert_eq!(php.outcome(path), "404", "{path}");
+    }
+}
+
+#[test]
+#[ignore = "interop: needs PHP-FPM"]
+fn refused_script_is_explained_once_with_its_flag() {
+    let php = Php::start("");
+    php.add("up/$(a b).php", "");
+
+    for (path, hint) in [
+        ("/admin2/a.php", "/admin2/a.php may not run. Unless it is an upload, add --scripts /admin2/a.php\n"),
+        ("/up/", "add --scripts /up/index.php\n"),
+        ("/up/$(a%20b).php", "add --scripts '/up/$(a b).php'\n"),
+        ("/page.php/x", "/page.php gets no request with more path after its name. If it needs that, add --path-info\n"),
+        ("/out/a.php", "/out/a.php may not run, because a link leads out of "),
+    ] {
+        php.outcome(path);
+        php.outcome(&format!("/{path}?again"));
+        assert_eq!(php.log().matches(hint).count(), 1, "{path}: {}", php.log());
+    }
+
+    for number in 0..300 {
+        php.add(&format!("up/{number}.php"), "");
+        php.outcome(&format!("/up/{number}.php"));
+    }
+    assert_eq!(php.log().matches("may not run").count(), 199, "{}", php.log());
+}
+
+/// Sends five requests at once that never finish, and waits until each script has started. Returns how long that took.
+fn start_five_scripts(php: &Php) -> Duration {
+    php.add("stream.php", "echo 'started'; flush(); sleep(100);");
+
+    let began = Instant::now();
+    let streams = [(); 5].map(|()| php.open("GET /stream.php HTTP/1.0"));
+    for stream in &streams {
+        stream.peek(&mut [0]).expect("a script has not started");
+    }
+    began.elapsed()
+}
+
+#[test]
+#[ignore = "interop: needs PHP-FPM"]
+fn five_workers_start_at_once_after_a_quiet_time() {
+    let php = Php::start("");
+    assert_eq!(php.outcome("/"), "index.php");
+
+    // FPM would end an idle worker after 10 s.
+    thread::sleep(Duration::from_secs(20));
+    let processes = Command::new("pgrep").args(["--count", "--full", "^php-fpm: pool"]).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&processes.stdout).trim(), "5");
+
+    promise::time("five scripts start", start_five_scripts(&php), Duration::from_millis(500));
+}
+
+#[test]
+#[ignore = "interop: needs PHP-FPM"]
+fn site_recovers_when_all_workers_hang() {
+    let php = Php::start("--workers 2 --timeout 3s");
+    php.add("hang.php", "file_put_contents('runs', 'x', FILE_APPEND); sleep(3600);");
+    php.add("finished.php", "echo 'done'; fastcgi_finish_request(); sleep(3600);");
+    let runs = || fs::read(php.directory.path().join("v1/runs")).unwrap_or_default().len();
+
+    // The visitor of the first script gives up, and so do those that then wait for a worker.
+    let first = php.open("GET /hang.php HTTP/1.1");
+    let second = php.open("GET /hang.php HTTP/1.1");
+    eventually("both workers hang", || runs() == 2);
+    let waiting = [(); 5].map(|()| php.open("GET /hang.php HTTP/1.1"));
+    drop(first);
+    drop(waiting);
+
+    assert!(io::read_to_string(second).unwrap().contains(" 502 "));
+    assert!(php.log().contains("raise --timeout"), "{}", php.log());
+    assert_eq!(php.outcome("/"), "index.php");
+    assert_eq!(runs(), 2);
+
+    // A script that hangs after its response is killed too.
+    for _ in 0..2 {
+        assert!(php.ask("GET /finished.php HTTP/1.0").ends_with("done"));
+    }
+    assert_eq!(php.outcome("/"), "index.php");
+}
+
+#[test]
+#[ignore = "interop: needs PHP-FPM"]
 fn fuzzed_paths_and_headers_run_only_allowed_scripts() {
     let mut random = fastrand::Rng::with_seed(test_seed());
     let whole: Vec<&str> =
         ALLOWED.into_iter().chain(SECRETS).chain(UPLOADS).chain(LINKS.map(|(name, _)| name)).collect();
     let names: Vec<&str> =
-        whole.iter().flat_map(|path| path.split('/').chain([*path])).chain(["", ".", "pipe"]).collect();
+        whole.iter().flat_map(|path| path.split('/').chain([*path])).chain(["", ".", "pipe", ".htaccess"]).collect();
     let joints = ["//", "", "%2f", "%00", "%0a", "%3f", "?", ";", "\\", "%20", "%ff", "%252e", ".", "/../"];
     let headers = [
         "x-real-ip",
@@ -212,7 +363,8 @@ fn fuzzed_paths_and_headers_run_only_allowed_scripts() {
             let head =
                 format!("GET {path} HTTP/1.0\r\nx-real-ip: 192.0.2.1\r\nx-forwarded-proto: http\r\n{header}: forged");
             let response = php.ask(&head);
-            assert!(!response.contains("SECRET") && !response[9..].starts_with('5'), "{head}\n{response}");
+            let is_secret = response.contains("SECRET") || response.contains("all denied");
+            assert!(!is_secret && !response[9..].starts_with('5'), "{head}\n{response}");
             let Some(report) = php.report(&response) else { continue };
             assert!(
                 ALLOWED.iter().any(|name| report["ran"] == *name) && report["REMOTE_ADDR"] == "192.0.2.1",
@@ -332,6 +484,8 @@ fn bad_input_ends_before_fpm_starts() {
         ("v1 --scripts /out", 78, "leads out"),
         ("v1 --scripts /missing", 78, "cannot open"),
         ("v1 --workers 257", 2, "--workers"),
+        ("v1 --timeout 10ms", 2, "--timeout"),
+        ("v1/data", 78, "closes the whole site"),
         ("v1 --fpm false", 1, "PHP-FPM has exited"),
         ("v1", 1, "cannot listen"),
     ] {

@@ -10,7 +10,7 @@ use scrimp_model::app::{AppSettings, Clients, Rule};
 use tempfile::TempDir;
 
 /// Input bytes from 128 on expand to these pieces of a path, so that the fuzzer quickly produces whole file names.
-const PIECES: [&str; 16] = [
+const PIECES: [&str; 17] = [
     "/",
     "..",
     "%2e",
@@ -27,6 +27,7 @@ const PIECES: [&str; 16] = [
     "out",
     "in",
     ".well-known",
+    "data",
 ];
 
 /// Creates a tree of files and symlinks, whose subdirectory `site` is the document root. Each file contains its access
@@ -41,6 +42,9 @@ fn directory() -> TempDir {
         ("site/.html", "hidden"),
         ("site/docs/.html", "hidden"),
         ("site/.well-known/.git", "hidden"),
+        ("site/data/.htaccess", "Require all denied"),
+        ("site/data/index.html", "hidden"),
+        ("site/data/docs/index", "hidden"),
         ("site/admin/index.html", "admin"),
         ("site/admin.html", "admin"),
         ("site/index.html", "public"),
@@ -54,7 +58,9 @@ fn directory() -> TempDir {
         fs::write(path, text).unwrap();
     }
 
-    for (name, target) in [("out", ".."), ("out.html", "../secret"), ("in", "admin"), ("docs/in", "..")] {
+    let links =
+        [("out", ".."), ("out.html", "../secret"), ("in", "admin"), ("docs/in", ".."), ("docs/data", "../data/docs")];
+    for (name, target) in links {
         symlink(target, root.path().join("site").join(name)).unwrap();
     }
     symlink(root.path().join("secret"), root.path().join("site/secret")).unwrap();
@@ -78,11 +84,10 @@ pub(super) fn check(bytes: &[u8]) {
 
     let admin = Rule { clients: Some(Clients::none()), ..Rule::new("/admin".parse().unwrap()) };
     let site = Site {
-        next: None,
         directory: ROOT.with(|root| root.path().join("site")),
         fallback: (kind % 2 == 1).then(|| "/index.html".to_owned()),
-        stripped: Vec::new(),
         settings: AppSettings { rules: vec![admin], ..AppSettings::default() }.into(),
+        ..Site::default()
     };
 
     let mut text = String::new();

@@ -1,0 +1,150 @@
+//! Keeps the directories closed that protect themselves with Apache's file `.htaccess`.
+//!
+//! Many applications keep their database or their uploads next to their public files, and rely on that file. This module
+//! understands only a denial of all clients. For any other restriction it logs a warning.
+//!
+//! Like Apache, it reads the files for each request, so a new denial takes effect at once.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use scrimp_sys::paths;
+
+use crate::OnceLog;
+
+/// Maximum size of a file. Lists of blocked addresses can make one several hundred KiB long.
+const BYTES_MAX: u64 = 1 << 20;
+
+/// The sections in which a denial counts. Applications use them to write one denial for each version of Apache.
+const TRANSPARENT_SECTIONS: [&str; 2] = ["ifmodule", "ifversion"];
+
+/// The effect of a `.htaccess` on its directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Open,
+    /// It denies all clients, and grants nothing.
+    Closed,
+    /// It denies only some clients, files or methods.
+    Restricted,
+}
+
+/// Returns whether a file is below a directory that protects itself. Blocks on disk I/O.
+///
+/// `named` is the file's path below `root`, and `real` is that path with links resolved. The directories of both count,
+/// except for those above `root`.
+#[must_use]
+pub fn is_protected(root: &Path, named: &Path, real: &Path, log: &OnceLog) -> bool {
+    let counts = |directory: &&Path| *directory == root || !root.starts_with(directory);
+    let above_real = real.ancestors().skip(1).take_while(counts);
+    let above_named = named.ancestors().skip(1).take_while(counts).filter(|directory| !real.starts_with(directory));
+
+    above_real.chain(above_named).any(|directory| is_closed(directory, log))
+}
+
+/// Returns whether the `.htaccess` of `directory` denies all clients, or cannot be read. Logs that, and any other
+/// restriction. Blocks on disk I/O.
+#[must_use]
+pub fn is_closed(directory: &Path, log: &OnceLog) -> bool {
+    let file = directory.join(".htaccess");
+    let shown = file.display();
+
+    match read(&file) {
+        Ok(Access::Open) => false,
+        Ok(Access::Restricted) => {
+            log.write(format!(
+                "{shown} has a restriction that scrimp does not apply. If it protects private files, block them with a rule"
+            ));
+            false
+        }
+        Ok(Access::Closed) => {
+            log.write(format!("{shown} denies all clients, so nothing below it is sent"));
+            true
+        }
+        Err(error) => {
+            log.write(format!("cannot read {shown}, so nothing below it is sent: {error}"));
+            true
+        }
+    }
+}
+
+fn read(file: &Path) -> io::Result<Access> {
+    // Most directories have no such file, which this finds out with one system call.
+    let is_missing = |error: &io::Error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory);
+    let metadata = match file.metadata() {
+        Err(error) if is_missing(&error) => return Ok(Access::Open),
+        other => other?,
+    };
+    if !metadata.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+
+    let bytes = paths::read(file, BYTES_MAX)?;
+    Ok(parse(&String::from_utf8_lossy(&bytes)))
+}
+
+/// Finds the directives `Require`, `Deny` and `Allow` in the text of a `.htaccess`.
+fn parse(text: &str) -> Access {
+    let text = text.trim_start_matches('\u{feff}').to_ascii_lowercase();
+    let mut denies_all = false;
+    let mut restricts = false;
+    let mut grants = false;
+    // The number of open sections such as `<Files>`, in which a denial applies only to some requests.
+    let mut depth = 0_usize;
+
+    for line in text.lines() {
+        let words: Vec<&str> = line.split_whitespace().map(|word| word.trim_matches(['"', '\''])).collect();
+        let is_transparent = |tag: &str| TRANSPARENT_SECTIONS.contains(&tag.trim_matches(['<', '/', '>']));
+
+        match words[..] {
+            [tag, ..] if is_transparent(tag) => {}
+            [tag, ..] if tag.starts_with("</") => depth = depth.saturating_sub(1),
+            [tag, ..] if tag.starts_with('<') => depth += 1,
+            ["require", "all", "denied", ..] | ["deny", "from", "all", ..] => {
+                denies_all |= depth == 0;
+                restricts = true;
+            }
+            ["require", "all", "granted", ..] | ["allow", "from", "all", ..] => grants = true,
+            ["require" | "allow", ..] => {
+                grants = true;
+                restricts = true;
+            }
+            ["deny", ..] => restricts = true,
+            _ => {}
+        }
+    }
+
+    if denies_all && !grants {
+        Access::Closed
+    } else if restricts {
+        Access::Restricted
+    } else {
+        Access::Open
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_denial_of_all_clients_closes() {
+        for (lines, expected) in [
+            ("Require all denied", Access::Closed),
+            ("\u{feff}DENY  From\t\"All\"\r|", Access::Closed),
+            ("<IfModule a>|<IfVersion >= 2.3>|Require all denied|</IfVersion>|</IfModule>", Access::Closed),
+            ("<IfModule !a>|Order allow,deny|Deny from all|</IfModule>", Access::Closed),
+            ("<Files a>|SetHandler none|</Files>|Require all denied|# Require all granted", Access::Closed),
+            ("<Files *>|<IfModule a>|Require all denied|</IfModule>|</Files>", Access::Restricted),
+            ("<IfModule a>|<FilesMatch \"a$\">|Deny from all|</FilesMatch>|</IfModule>", Access::Restricted),
+            ("<LimitExcept GET POST>|Require all denied|</LimitExcept>", Access::Restricted),
+            ("Require all denied|<Files *.css>|Require all granted|</Files>", Access::Restricted),
+            ("Deny from all|Allow from 127.0.0.1", Access::Restricted),
+            ("AuthType Basic|Require valid-user", Access::Restricted),
+            ("Deny from 192.0.2.1", Access::Restricted),
+            ("Require all granted", Access::Open),
+            ("# Require all denied|RewriteRule . index.php|</Files>", Access::Open),
+        ] {
+            assert_eq!(parse(&lines.replace('|', "\n")), expected, "{lines}");
+        }
+    }
+}
