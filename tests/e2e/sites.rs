@@ -6,6 +6,7 @@ mod explain;
 mod files;
 mod login;
 mod php;
+mod php_applications;
 mod rules;
 mod sticky;
 mod table;
