@@ -18,7 +18,7 @@ use self::cluster::{Action, Cluster};
 use self::rules::Rules;
 use super::{PrimaryChoice, next_standby};
 use crate::app::Promotion;
-use crate::testing::{quick_or_usual, short_or_full};
+use crate::testing::short_or_full;
 
 const ONE_MACHINE: &str = "two machines never get connections at once";
 const NO_OLD_DATA: &str = "old data gets no connections without a command";
@@ -126,7 +126,7 @@ fn long_histories_are_safe() {
 
 #[test]
 fn late_messages_are_safe() {
-    Exploration::new(Cluster::with_standby, quick_or_usual(1, 2), Messages::Late).assert_safe();
+    Exploration::new(Cluster::with_standby, short_or_full(1, 2), Messages::Late).assert_safe();
 }
 
 #[test]
