@@ -15,9 +15,6 @@ use crate::OnceLog;
 /// Maximum size of a file. Lists of blocked addresses can make one several hundred KiB long.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// The sections in which a denial counts. Applications use them to write one denial for each version of Apache.
-const TRANSPARENT_SECTIONS: [&str; 2] = ["ifmodule", "ifversion"];
-
 /// The effect of a `.htaccess` on its directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Access {
@@ -82,33 +79,36 @@ fn read(file: &Path) -> io::Result<Access> {
     Ok(parse(&String::from_utf8_lossy(&bytes)))
 }
 
-/// Finds the directives `Require`, `Deny` and `Allow` in the text of a `.htaccess`.
+/// Finds the directives `Require`, `Deny` and `Allow` in the text of a `.htaccess`, and rewrite rules that refuse.
 fn parse(text: &str) -> Access {
     let text = text.trim_start_matches('\u{feff}').to_ascii_lowercase();
     let mut denies_all = false;
     let mut restricts = false;
     let mut grants = false;
-    // The number of open sections such as `<Files>`, in which a denial applies only to some requests.
-    let mut depth = 0_usize;
+    // For each open section, whether it applies to all requests.
+    let mut sections = Vec::new();
 
     for line in text.lines() {
-        let words: Vec<&str> = line.split_whitespace().map(|word| word.trim_matches(['"', '\''])).collect();
-        let is_transparent = |tag: &str| TRANSPARENT_SECTIONS.contains(&tag.trim_matches(['<', '/', '>']));
+        let words: Vec<&str> = line.split_whitespace().map(|word| word.trim_matches(['"', '\'', '>'])).collect();
+        let applies_to_all = sections.last() != Some(&false);
 
         match words[..] {
-            [tag, ..] if is_transparent(tag) => {}
-            [tag, ..] if tag.starts_with("</") => depth = depth.saturating_sub(1),
-            [tag, ..] if tag.starts_with('<') => depth += 1,
+            [tag, ..] if tag.starts_with("</") => drop(sections.pop()),
+            // Applications use these sections to write one denial for each version of Apache, or for all files.
+            ["<ifmodule" | "<ifversion", ..] | ["<files", "*", ..] => sections.push(applies_to_all),
+            [tag, ..] if tag.starts_with('<') => sections.push(false),
+
             ["require", "all", "denied", ..] | ["deny", "from", "all", ..] => {
-                denies_all |= depth == 0;
+                denies_all |= applies_to_all;
                 restricts = true;
             }
             ["require", "all", "granted", ..] | ["allow", "from", "all", ..] => grants = true,
+            ["deny", ..] | ["allow", "from", "none"] => restricts = true,
             ["require" | "allow", ..] => {
                 grants = true;
                 restricts = true;
             }
-            ["deny", ..] => restricts = true,
+            ["rewriterule", .., flags] => restricts |= flags.split(['[', ',', ']']).any(|flag| flag == "f"),
             _ => {}
         }
     }
@@ -134,7 +134,10 @@ mod tests {
             ("<IfModule a>|<IfVersion >= 2.3>|Require all denied|</IfVersion>|</IfModule>", Access::Closed),
             ("<IfModule !a>|Order allow,deny|Deny from all|</IfModule>", Access::Closed),
             ("<Files a>|SetHandler none|</Files>|Require all denied|# Require all granted", Access::Closed),
-            ("<Files *>|<IfModule a>|Require all denied|</IfModule>|</Files>", Access::Restricted),
+            ("Allow from none|Deny from all", Access::Closed),
+            ("<Files \"*\">|<IfModule a>|Require all denied|</IfModule>|</Files>", Access::Closed),
+            ("<Files *.log>|<IfModule a>|Require all denied|</IfModule>|</Files>", Access::Restricted),
+            ("RewriteRule ^logs - [NC,F]", Access::Restricted),
             ("<IfModule a>|<FilesMatch \"a$\">|Deny from all|</FilesMatch>|</IfModule>", Access::Restricted),
             ("<LimitExcept GET POST>|Require all denied|</LimitExcept>", Access::Restricted),
             ("Require all denied|<Files *.css>|Require all granted|</Files>", Access::Restricted),

@@ -16,6 +16,9 @@ use crate::print_hint;
 /// The front controller: the script that handles each path that matches no file.
 const INDEX: &str = "/index.php";
 
+/// The index of a directory without [`INDEX`]. A site that has only this one has no front controller.
+const STATIC_INDEX: &str = "/index.html";
+
 /// Maximum number of directory entries that are searched for `.htaccess` files at the start. That takes about 10 ms.
 const SURVEYED_ENTRIES_MAX: usize = 2000;
 
@@ -99,6 +102,7 @@ impl DocumentRoot {
 
         match root.file(INDEX, &[]) {
             Ok(Some(Target::Script(script))) if File::open(&script.file).is_ok() => Ok(root),
+            Ok(None) if root.join(STATIC_INDEX).is_file() => Ok(root),
             Ok(None) => Err(format!("{} has no index.php: {HINT}", root.directory.display())),
             _ => Err(format!(
                 "{}{INDEX} cannot run: make it a regular file that this user can read",
@@ -155,7 +159,8 @@ impl DocumentRoot {
 
     fn front_controller(&self, path: &str) -> io::Result<Target> {
         let Some(Target::Script(script)) = self.file(INDEX, &[])? else {
-            return Err(io::Error::other("index.php is gone"));
+            let has_static_index = self.join(STATIC_INDEX).is_file();
+            return if has_static_index { Ok(Target::Nothing) } else { Err(io::Error::other("index.php is gone")) };
         };
 
         // Reject paths that start with the script's name: Symfony reads `/index.phpadmin` as `/admin`, which would
@@ -166,7 +171,7 @@ impl DocumentRoot {
     }
 
     fn index(&self, directory: &str) -> io::Result<Option<Target>> {
-        for name in [INDEX, "/index.html"] {
+        for name in [INDEX, STATIC_INDEX] {
             if let Some(target @ (Target::Script(_) | Target::File(_))) =
                 self.file(&format!("{directory}{name}"), &[])?
             {

@@ -226,6 +226,20 @@ fn directory_that_protects_itself_stays_closed() {
 
 #[test]
 #[ignore = "interop: needs PHP-FPM"]
+fn site_with_a_static_index_needs_no_front_controller() {
+    let mut php = Php::start("");
+    php.add("docs/login.php", "echo 'form';");
+
+    php.port = free_port();
+    let _docs = Running(command(&php.directory, "v1/docs").env("PORT", php.port.to_string()).spawn().unwrap());
+    eventually("it listens", || TcpStream::connect(("127.0.0.1", php.port)).is_ok());
+
+    assert_eq!(["/", "/missing"].map(|path| php.outcome(path)), ["200", "404"]);
+    assert!(php.ask("GET /login.php HTTP/1.0").ends_with("form"));
+}
+
+#[test]
+#[ignore = "interop: needs PHP-FPM"]
 fn rest_of_a_path_belongs_to_the_script() {
     let php = Php::start("--path-info");
     php.add("remote.php", "echo $_SERVER['REQUEST_METHOD'], ' ', rawurlencode($_SERVER['PATH_INFO']);");
@@ -476,7 +490,7 @@ fn bad_input_ends_before_fpm_starts() {
         );
     };
     for (arguments, status, text) in [
-        ("v1/docs", 78, "has no index.php"),
+        ("v1/admin2", 78, "has no index.php"),
         ("v2", 78, "cannot open v2"),
         ("v1 --fpm missing", 78, "--fpm"),
         ("v1 --scripts /", 78, "each upload"),
