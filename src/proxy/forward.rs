@@ -59,8 +59,9 @@ mod sticky;
 mod stream;
 mod upload;
 
+use std::future::poll_fn;
 use std::net::IpAddr;
-use std::ops::ControlFlow::Break;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::rc::Rc;
 
 use scrimp_model::backend::Lease;
@@ -173,6 +174,12 @@ pub(super) fn run_phases<S: Server>(
         // This is a labeled block and not a separate `async fn`, because a nested future would add to the cost of every
         // request.
         let forwarded = 'forward: {
+            if client.account.usage().is_provisional()
+                && let Break(outcome) = Box::pin(confirm_slot(client, server)).await
+            {
+                break 'forward Ok(outcome);
+            }
+
             // 5. Receive the body. Begin to read it even if a rule has already produced the response, so that the
             //    connection can be kept alive.
             let has_body = !server.is_body_done();
@@ -229,6 +236,21 @@ pub(super) fn run_phases<S: Server>(
         // 8. Log.
         log_outcome(request, &mut outcome);
         outcome
+    }
+}
+
+/// Waits until a connection above the limit may go on. Breaks if the client is refused, or leaves meanwhile.
+async fn confirm_slot<S: Server>(client: &Client, server: &mut S) -> ControlFlow<Outcome> {
+    let is_body_done = server.is_body_done();
+    let client_gone =
+        poll_fn(|cx| if is_body_done { server.poll_client_gone(cx) } else { server.poll_client_reset(cx) });
+
+    tokio::select! {
+        biased;
+        is_confirmed = client.worker.confirm_slot(client.account.usage()) => {
+            if is_confirmed { Continue(()) } else { Break(Outcome::Refused) }
+        }
+        () = client_gone => Break(Outcome::ClientGone),
     }
 }
 

@@ -125,6 +125,10 @@ fn connect(
         };
         hello.account().usage().set_owner(pool.owner);
         scheduler::assign(Work::Site(pool.owner));
+        if hello.account().usage().is_provisional() && !Box::pin(worker.confirm_slot(hello.account().usage())).await {
+            reset_on_close(&client);
+            return None;
+        }
 
         // The pool may be replaced while the client waits, even by that of another application. So check the IP
         // allowlist again at each lookup.

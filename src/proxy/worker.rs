@@ -25,7 +25,7 @@ use crate::limit::admission::Slot;
 use crate::limit::fair_queue::{ClientId, Payer, Work};
 use crate::limit::idle;
 use crate::limit::idle::IdleClients;
-use crate::limit::memory::{Account, Charge, Ledger};
+use crate::limit::memory::{Account, Charge, Ledger, Usage};
 use crate::log::requests::Lines;
 use crate::settings::Config;
 use crate::shared::Shared;
@@ -189,8 +189,8 @@ impl Worker {
     }
 
     /// Finds a slot for a client from `address`: a free one, or else by evicting an idle client, or else by evicting a
-    /// client of the address or of the site with the most connections. Busy clients are evicted only if the new client
-    /// `has_waited`, if no client is idle, or if they belong to a flood.
+    /// client of the address with the most connections, or else a provisional one. Busy clients are evicted only if the
+    /// new client `has_waited`, if no client is idle, or if they belong to a flood.
     pub(super) fn find_slot(&self, address: Option<IpAddr>, has_waited: bool) -> Option<Slot> {
         let admission = &self.shared.admission;
         if let Some(slot) = Slot::take(admission, address) {
@@ -200,10 +200,10 @@ impl Worker {
         if !self.close_idle() {
             let may_evict_busy = has_waited || self.idle_clients.is_empty();
             let count_min = if may_evict_busy { 0 } else { FLOOD_CONNECTIONS };
-            let has_evicted = admission.clients.evict_from_busiest(address, count_min)
-                || (may_evict_busy && self.has_several_sites() && admission.clients.evict_from_largest_site());
-            if !has_evicted {
-                return None;
+            if !admission.clients.evict_from_busiest(address, count_min) {
+                // The client may want another site than the one that holds the slots. Only its request can tell.
+                let is_contested = admission.clients.are_mostly_routed() && self.has_several_sites();
+                return if is_contested { Slot::take_provisional(admission, address) } else { None };
             }
             self.shared.counters.connections_ended.inc();
         }
@@ -211,12 +211,40 @@ impl Worker {
         Slot::take_over(admission, address)
     }
 
-    /// Whether a new client may want another site than the connected ones. Otherwise it should wait for them.
     fn has_several_sites(&self) -> bool {
         self.with_pools(|pools| {
             let mut owners = pools.all_pools().map(|pool| pool.owner);
             owners.next().is_some_and(|first| owners.any(|other| other != first))
         })
+    }
+
+    /// Makes the provisional slot of a connection a regular one, now that its site is known. A client of a small site
+    /// evicts a connection of a much larger one. Any other waits until a connection closes.
+    ///
+    /// Returns `false` if too many clients wait already, so that this one must be refused.
+    pub(super) async fn confirm_slot(&self, usage: &Usage) -> bool {
+        let admission = &self.shared.admission;
+        let has_room = || admission.has_regular_slot() || self.close_idle();
+
+        if has_room() {
+            admission.confirm(usage);
+        } else if admission.clients.evict_for_site(usage.owner()) {
+            self.shared.counters.connections_ended.inc();
+            admission.confirm(usage);
+        } else if !admission.may_wait_provisionally() {
+            self.shared.counters.connections_refused.inc();
+            return false;
+        }
+
+        // Another request of the same HTTP/2 connection may confirm the slot meanwhile.
+        while usage.is_provisional() {
+            admission.request_room();
+            let _ = timeout(CHECK_INTERVAL, admission.regular_room.notified()).await;
+            if has_room() {
+                admission.confirm(usage);
+            }
+        }
+        true
     }
 
     /// Waits for a connection slot, behind this worker's clients that came earlier. Returns `None` if the listen ports

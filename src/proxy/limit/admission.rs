@@ -13,6 +13,9 @@
 //! When slots for clients run out, idle clients are closed, and then clients of the address with the most connections
 //! (see `clients`). When slots for extra backend connections run out, HTTP/2 clients with many open requests wait
 //! first.
+//!
+//! One site can hold all slots with clients from many addresses. A new client then gets a *provisional* slot above the
+//! limit, in which it can only say which site it wants. `Worker::confirm_slot` decides whether it must wait.
 
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -87,6 +90,8 @@ pub(crate) struct Admission {
     late: AtomicUsize,
     /// Number of client connections that wait for a slot.
     waiting: AtomicUsize,
+    /// How many of the open client connections have a provisional slot.
+    provisional: AtomicUsize,
     /// Number of backend connections beyond the one reserved per client.
     extra: AtomicUsize,
     pub(crate) flows: AtomicUsize,
@@ -107,6 +112,9 @@ pub(crate) struct Admission {
     pub(crate) clients: Clients,
     /// Notified when a slot becomes free.
     pub(crate) room: Notify,
+    /// Notified when a regular slot becomes free. It is separate from `room`, so that the clients in provisional slots
+    /// take no notification from those that have no slot yet.
+    pub(crate) regular_room: Notify,
     /// Notified when a client waits for a slot and its worker has no idle client to evict.
     pub(crate) room_requested: Notify,
 }
@@ -221,6 +229,23 @@ impl Admission {
         self.open.load(Ordering::Acquire)
     }
 
+    /// Whether the connections with a regular slot are below the limit.
+    pub(crate) fn has_regular_slot(&self) -> bool {
+        self.open().saturating_sub(self.provisional.load(Ordering::Acquire)) < self.limit()
+    }
+
+    /// Whether another client may wait in a provisional slot. A third of these slots stays free for other sites.
+    pub(crate) fn may_wait_provisionally(&self) -> bool {
+        self.provisional.load(Ordering::Acquire) <= self.waiting_max / 2
+    }
+
+    /// Makes the slot of a connection a regular one, unless it is that already.
+    pub(crate) fn confirm(&self, usage: &Usage) {
+        if usage.replace_provisional(false) {
+            self.provisional.fetch_sub(1, Ordering::AcqRel);
+        }
+    }
+
     /// Marks the start of a graceful shutdown. Connections accepted from now on are counted separately, so that the
     /// shutdown can wait for the earlier ones on their own.
     pub(crate) fn begin_drain(&self) {
@@ -314,6 +339,15 @@ impl Slot {
         Self::take_below(admission, address, admission.limit() + admission.waiting_max)
     }
 
+    /// Takes a provisional slot above the limit, or returns `None` if none is left. These slots use three quarters of
+    /// the file descriptors that are reserved for [`Self::take_over`].
+    pub(crate) fn take_provisional(admission: &Arc<Admission>, address: Option<IpAddr>) -> Option<Self> {
+        let slot = Self::take_below(admission, address, admission.limit() + admission.waiting_max * 3 / 4)?;
+        slot.usage.replace_provisional(true);
+        admission.provisional.fetch_add(1, Ordering::AcqRel);
+        Some(slot)
+    }
+
     fn take_below(admission: &Arc<Admission>, address: Option<IpAddr>, limit: usize) -> Option<Self> {
         if !enter(&admission.open, limit) {
             return None;
@@ -351,7 +385,13 @@ impl Drop for Slot {
         if self.is_late {
             self.admission.late.fetch_sub(1, Ordering::AcqRel);
         }
+
+        let was_regular = !self.usage.is_provisional();
+        self.admission.confirm(&self.usage);
         self.admission.leave(&self.admission.open);
+        if was_regular {
+            self.admission.regular_room.notify_one();
+        }
     }
 }
 

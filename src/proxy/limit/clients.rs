@@ -17,6 +17,10 @@ use crate::limit::memory::victims::Candidate;
 /// of the number of connections. An address with a quarter of all connections is missed once in 100 million times.
 const DRAWS: usize = 64;
 
+/// A site takes a connection only from one that has this many times as many. With a lower factor, the noise of the sample
+/// would let two equal sites evict each other's requests.
+const MUCH_LARGER: usize = 3;
+
 /// All open client connections. The lock is taken when a connection is opened or closed, and never for a request.
 #[derive(Debug, Default)]
 pub(crate) struct Clients(Mutex<Table>);
@@ -134,11 +138,18 @@ impl Clients {
         true
     }
 
-    /// Evicts a recent connection of the largest site of the largest key, so that a site with clients from many addresses
-    /// cannot lock the others out. Its older connections stay, and can finish their requests. Returns `false` if most
-    /// connections have no site yet.
-    pub(crate) fn evict_from_largest_site(&self) -> bool {
-        let Some(task) = self.0.lock().take_one_of_largest_site() else { return false };
+    /// Whether most connections have sent a request for a site.
+    pub(crate) fn are_mostly_routed(&self) -> bool {
+        let table = self.0.lock();
+        let (routed, unrouted): (Vec<_>, Vec<_>) =
+            table.sample().partition(|(_, client)| client.usage.owner() != Owner::default());
+        routed.len() > unrouted.len()
+    }
+
+    /// Evicts a recent connection of the largest site of the largest key, to make room for a client of `site`. Older
+    /// connections stay, and can finish their requests. Returns `false` if `site` is not much smaller.
+    pub(crate) fn evict_for_site(&self, site: Owner) -> bool {
+        let Some(task) = self.0.lock().take_one_for_site(site) else { return false };
         task.abort();
         true
     }
@@ -220,17 +231,15 @@ impl Table {
 
     /// Samples the connections, marks the newest one of the largest site as evicted, and returns its task for the caller
     /// to abort.
-    fn take_one_of_largest_site(&mut self) -> Option<AbortHandle> {
-        let drawn: Vec<_> = self.sample().map(|(at, client)| (client.usage.owner(), client.number, at)).collect();
-        let shares: Shares = drawn.iter().map(|(owner, ..)| (*owner, 1)).collect();
+    fn take_one_for_site(&mut self, site: Owner) -> Option<AbortHandle> {
+        let drawn = self.sample().map(|(at, client)| (client.usage.owner(), client.number, at));
+        let routed: Vec<_> = drawn.filter(|(owner, ..)| *owner != Owner::default()).collect();
 
-        let largest = shares.largest()?;
-        let has_site = largest != Owner::default();
-        if !has_site || shares.of_key(largest.key) < 2 {
-            return None;
-        }
+        let weight = |owner: Owner| if owner == site { MUCH_LARGER } else { 1 };
+        let shares: Shares = routed.iter().map(|(owner, ..)| (*owner, weight(*owner))).collect();
+        let donor = shares.donor_for(site)?;
 
-        let (.., newest) = drawn.into_iter().filter(|(owner, ..)| *owner == largest).max()?;
+        let (.., newest) = routed.into_iter().filter(|(owner, ..)| *owner == donor).max()?;
         self.evict(newest)
     }
 
@@ -264,12 +273,15 @@ mod tests {
             task
         };
 
-        let unrouted = [(); 2].map(|()| open(Owner::default()));
-        assert!(!clients.evict_from_largest_site());
+        let owner = |key: &str| Owner::from(KeyOwner::named(key));
 
-        let evil = [(); 4].map(|()| open(KeyOwner::named("evil").into()));
-        let shop = [(); 3].map(|()| open(KeyOwner::named("shop").into()));
-        assert!(clients.evict_from_largest_site());
+        let unrouted = [(); 2].map(|()| open(Owner::default()));
+        assert!(!clients.are_mostly_routed() && !clients.evict_for_site(owner("blog")));
+
+        let evil = [(); 4].map(|()| open(owner("evil")));
+        let shop = [(); 3].map(|()| open(owner("shop")));
+        assert!(!clients.evict_for_site(owner("evil")) && !clients.evict_for_site(owner("shop")));
+        assert!(clients.are_mostly_routed() && clients.evict_for_site(owner("blog")));
 
         tokio::task::yield_now().await;
         let all = unrouted.iter().chain(&evil).chain(&shop);

@@ -1,13 +1,15 @@
 //! Balancers with more clients, or more listen ports, than file descriptors, and applications with a limit of bandwidth.
 
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, getrlimit};
 use support::frames::{END_HEADERS, END_STREAM, Frame, HEADERS, PREFACE, REFUSED_STREAM, SETTINGS, block};
 use support::node::{Cluster, Node, http_get, run};
-use support::{Origin, PATIENCE, eventually, frames, promise, require, short_or_full};
+use support::{Origin, PATIENCE, Wire, connect_from, eventually, frames, promise, require, short_or_full};
 
 /// Number of requests that each client has in progress.
 const REQUESTS: u32 = 100;
@@ -56,6 +58,54 @@ fn with_silent_app(cluster: &mut Cluster) -> (Node, SocketAddr, (Node, Origin)) 
     lb.wait_ready_backends("silent", 1);
     lb.wait_ready_backends("fine", 1);
     (lb, listen, (backend, origin))
+}
+
+#[test]
+fn site_with_all_connections_loses_none_to_itself_and_locks_no_site_out() {
+    let gate = Arc::new(RwLock::new(()));
+    let held = gate.write().unwrap();
+    let arrived = Arc::new(AtomicUsize::new(0));
+    let slow = Origin::http({
+        let gate = Arc::clone(&gate);
+        let arrived = Arc::clone(&arrived);
+        move |request| {
+            // Skip the balancer's own checks.
+            if request.field("visitor").is_some() {
+                arrived.fetch_add(1, Ordering::SeqCst);
+                drop(gate.read());
+            }
+            Some(support::ok("slow"))
+        }
+    });
+    let fine = Origin::http_line("fine");
+
+    let cluster = Cluster::new();
+    let listen = cluster.listen();
+    let lb = cluster.balancer("lb", "[lb.limits]\nconnections = 20");
+    let app = |name: &str, origin: &Origin| {
+        format!("{name}:{},listen={},domain={name}.example,health=tcp,smoke-test=off", origin.port(), listen.port())
+    };
+    let _backend = cluster.backend("a", &[&app("slow", &slow), &app("fine", &fine)]);
+    lb.wait_ready_backends("slow", 1);
+    lb.wait_ready_backends("fine", 1);
+
+    // Each visitor has an address of its own. The last five must wait.
+    let visit = |number: u8| {
+        let mut wire = Wire::new(connect_from(Ipv4Addr::new(127, 0, 1, number), listen).unwrap());
+        wire.send("GET / HTTP/1.1\r\nhost: slow.example\r\nvisitor: 1\r\nconnection: close\r\n\r\n");
+        wire
+    };
+    let mut visitors: Vec<Wire> = (1..=20).map(visit).collect();
+    eventually("the first visitors are at the backend", || arrived.load(Ordering::SeqCst) == 20);
+    visitors.extend((21..=25).map(visit));
+    eventually("the others have sent their requests", || lb.metric("scrimp_http_requests_total") == Some(25.0));
+    assert_eq!(arrived.load(Ordering::SeqCst), 20);
+
+    assert_eq!(http_get(listen, "fine.example", "/").unwrap().0, 200);
+
+    drop(held);
+    let served = visitors.iter_mut().filter_map(Wire::head).count();
+    assert_eq!(served, 24, "only the visitor of the other site may evict a connection");
 }
 
 #[test]

@@ -48,6 +48,8 @@ pub(crate) struct Usage {
     bytes: AtomicUsize,
     /// The site of the connection's latest request. The default stands for no site.
     owner: Mutex<Owner>,
+    /// Whether the connection has a provisional slot: see `admission`.
+    is_provisional: AtomicBool,
     is_evicted: AtomicBool,
 }
 
@@ -65,6 +67,17 @@ impl Usage {
     /// Counts the connection, its memory and its new temporary files against the share of `owner`.
     pub(crate) fn set_owner(&self, owner: Owner) {
         *self.owner.lock() = owner;
+    }
+
+    /// Whether the connection is above the limit, so that its requests must not reach a backend yet.
+    #[inline]
+    pub(crate) fn is_provisional(&self) -> bool {
+        self.is_provisional.load(Relaxed)
+    }
+
+    /// Sets whether the connection has a provisional slot, and returns the previous value.
+    pub(crate) fn replace_provisional(&self, is_provisional: bool) -> bool {
+        self.is_provisional.swap(is_provisional, Relaxed)
     }
 
     /// Marks the connection as evicted. Until it has freed its memory, it is counted in [`Budget::leaving`], the number

@@ -168,7 +168,7 @@ pub(super) fn counters(attack: &Attack<'_>) -> String {
 }
 
 /// Sends `pipelined` requests with `headers` on each connection, which the backend never responds to. Keeps the newest
-/// `count` connections, until the balancer has evicted 100 for `reason`. Returns how many it has evicted.
+/// `count` connections, until the balancer has evicted 400 for `reason`. Returns how many it has evicted.
 ///
 /// Meanwhile one customer waits for four such requests to the shop, and must lose none.
 fn occupy(attack: &Attack<'_>, headers: &str, pipelined: usize, count: usize, reason: &str) -> u64 {
@@ -182,7 +182,7 @@ fn occupy(attack: &Attack<'_>, headers: &str, pipelined: usize, count: usize, re
 
     let shed = || attack.stage.metric(&format!("scrimp_shed_total{{reason={reason:?}}}"));
     let open = Mutex::new(VecDeque::new());
-    let evicted = attack.repeat(1, 100, |_| {
+    let evicted = attack.repeat(1, 400, |_| {
         let before = shed();
         let mut open = open.lock().unwrap();
 
