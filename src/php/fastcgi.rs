@@ -4,7 +4,7 @@
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -13,6 +13,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 // The record types, from section 8 of the FastCGI specification.
@@ -52,12 +53,16 @@ impl Client {
     /// respond before it has read the body.
     pub(crate) async fn send(&self, head: &[u8], body: Incoming) -> io::Result<Output> {
         let worker = Arc::clone(&self.workers).acquire_owned().await.map_err(io::Error::other)?;
+
+        // FPM looks for overdue scripts three times in each timeout.
         let deadline = Instant::now() + self.timeout;
+        let give_up_at = deadline + self.timeout / 3 + Duration::from_secs(1);
+
         let (reader, mut writer) = UnixStream::connect(&self.socket).await?.into_split();
         writer.write_all(head).await?;
 
         let upload = Some(AbortOnDropHandle::new(tokio::spawn(upload(body, writer))));
-        Ok(Output { reader: BufReader::new(reader), upload, has_crashed: false, deadline, _worker: worker })
+        Ok(Output { reader: BufReader::new(reader), upload, has_crashed: false, deadline, give_up_at, _worker: worker })
     }
 }
 
@@ -105,6 +110,11 @@ async fn upload(mut body: Incoming, mut writer: OwnedWriteHalf) {
     let _ = writer.write_all(&record(STDIN, &[])).await;
 }
 
+/// Returns the error for a script that FPM has killed.
+pub(crate) fn timed_out() -> io::Error {
+    io::Error::other("it was killed at the time limit. If it needs longer, raise --timeout")
+}
+
 /// The standard output of a script. Dropping it closes the connection.
 pub(crate) struct Output {
     reader: BufReader<OwnedReadHalf>,
@@ -113,6 +123,9 @@ pub(crate) struct Output {
     pub(crate) has_crashed: bool,
     /// The earliest time at which FPM kills the script.
     deadline: Instant,
+    /// The time at which FPM has certainly killed the script. The caller must drop this value then, even if the
+    /// connection is still open: a command that the script has started keeps it open.
+    pub(crate) give_up_at: Instant,
     _worker: OwnedSemaphorePermit,
 }
 
@@ -147,11 +160,7 @@ impl Output {
 
     /// Returns the error for a connection that has closed before the script has finished.
     fn lost_worker(&self) -> io::Error {
-        if Instant::now() >= self.deadline {
-            io::Error::other("it was killed at the time limit. If it needs longer, raise --timeout")
-        } else {
-            io::Error::other("its worker has died")
-        }
+        if Instant::now() >= self.deadline { timed_out() } else { io::Error::other("its worker has died") }
     }
 
     async fn read_record(&mut self) -> io::Result<(u8, Vec<u8>)> {

@@ -70,7 +70,7 @@ impl Site {
 
         // Wait in a task that survives the visitor's departure, because the script keeps its worker. Otherwise more
         // requests would pass to FPM's backlog, and run long after their visitors have left.
-        let started = tokio::spawn(read_head(output)).await??;
+        let started = tokio::spawn(until(output.give_up_at, read_head(output))).await??;
 
         let site = Arc::clone(self);
         let name = script.name.clone();
@@ -100,6 +100,11 @@ struct Started {
     output: Output,
 }
 
+/// Runs `work` for a script, and fails if it has not finished at `give_up_at`.
+async fn until<T>(give_up_at: tokio::time::Instant, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::time::timeout_at(give_up_at, work).await.unwrap_or_else(|_| Err(fastcgi::timed_out()))
+}
+
 /// Reads a script's output until the head of its response is complete.
 async fn read_head(mut output: Output) -> io::Result<Started> {
     let mut received = BytesMut::new();
@@ -127,22 +132,26 @@ fn with_body(started: Started, method: &Method, on_abort: impl FnOnce(&io::Error
         || head.headers().contains_key(CONTENT_LENGTH);
 
     let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
+    let give_up_at = output.give_up_at;
     tokio::spawn(async move {
-        let error = loop {
-            match output.next().await {
-                Ok(Some(bytes)) => {
-                    if sender.send(Ok(bytes)).await.is_err() && !may_complete_early {
-                        return;
-                    }
+        let relay = async {
+            while let Some(bytes) = output.next().await? {
+                if sender.send(Ok(bytes)).await.is_err() && !may_complete_early {
+                    return Ok(());
                 }
-                Ok(None) if output.has_crashed && !status.is_server_error() => break io::Error::other("a fatal error"),
-                Ok(None) => return,
-                Err(error) => break error,
             }
-        };
 
-        on_abort(&error);
-        let _ = sender.send(Err(error)).await;
+            let hides_crash = output.has_crashed && !status.is_server_error();
+            if hides_crash { Err(io::Error::other("a fatal error")) } else { Ok(()) }
+        };
+        let relayed = until(give_up_at, relay).await;
+
+        // Free the worker's permit first, because the client may never read the error.
+        drop(output);
+        if let Err(error) = relayed {
+            on_abort(&error);
+            let _ = sender.send(Err(error)).await;
+        }
     });
 
     let rest = stream::poll_fn(move |context| receiver.poll_recv(context));

@@ -332,11 +332,15 @@ fn site_recovers_when_all_workers_hang() {
     assert_eq!(php.outcome("/"), "index.php");
     assert_eq!(runs(), 2);
 
-    // A script that hangs after its response is killed too.
-    for _ in 0..2 {
-        assert!(php.ask("GET /finished.php HTTP/1.0").ends_with("done"));
+    // The same holds for a script that hangs after its response, or in a command that inherits its connection.
+    php.add("command.php", "echo 'started'; flush(); system('sleep 100');");
+    for script in ["finished", "command"] {
+        let hung = [(); 2].map(|()| php.open(&format!("GET /{script}.php HTTP/1.0")));
+        for stream in &hung {
+            stream.peek(&mut [0]).unwrap();
+        }
+        assert_eq!(php.outcome("/"), "index.php", "{script}");
     }
-    assert_eq!(php.outcome("/"), "index.php");
 }
 
 #[test]
