@@ -79,12 +79,13 @@ fn read(file: &Path) -> io::Result<Access> {
     Ok(parse(&String::from_utf8_lossy(&bytes)))
 }
 
-/// Finds the directives `Require`, `Deny` and `Allow` in the text of a `.htaccess`, and rewrite rules that refuse.
+/// Finds the directives `Require`, `Deny` and `Allow` in the text of a `.htaccess`, and the redirects that refuse.
 fn parse(text: &str) -> Access {
     let text = text.trim_start_matches('\u{feff}').to_ascii_lowercase();
     let mut denies_all = false;
     let mut restricts = false;
     let mut grants = false;
+    let mut denies_by_default = false;
     // For each open section, whether it applies to all requests.
     let mut sections = Vec::new();
 
@@ -104,6 +105,9 @@ fn parse(text: &str) -> Access {
             }
             ["require", "all", "granted", ..] | ["allow", "from", "all", ..] => grants = true,
             ["deny", ..] | ["allow", "from", "none"] => restricts = true,
+            ["redirect" | "redirectmatch", "403" | "404", ..] => restricts = true,
+            // With this order, Apache denies each client that no `Allow` matches.
+            ["order", "allow,deny"] => denies_by_default = true,
             ["require" | "allow", ..] => {
                 grants = true;
                 restricts = true;
@@ -115,7 +119,7 @@ fn parse(text: &str) -> Access {
 
     if denies_all && !grants {
         Access::Closed
-    } else if restricts {
+    } else if restricts || (denies_by_default && !grants) {
         Access::Restricted
     } else {
         Access::Open
@@ -144,6 +148,9 @@ mod tests {
             ("Deny from all|Allow from 127.0.0.1", Access::Restricted),
             ("AuthType Basic|Require valid-user", Access::Restricted),
             ("Deny from 192.0.2.1", Access::Restricted),
+            ("RedirectMatch 403 .*", Access::Restricted),
+            ("Order allow,deny", Access::Restricted),
+            ("Order allow,deny|Allow from all", Access::Open),
             ("Require all granted", Access::Open),
             ("# Require all denied|RewriteRule . index.php|</Files>", Access::Open),
         ] {
