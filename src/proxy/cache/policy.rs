@@ -112,7 +112,9 @@ fn personal_cookie<'a>(pair: &'a [u8], ignored: &BTreeSet<IgnoredName>) -> Optio
         || name == b"scrimp_visitor"
         || ignored.iter().any(|pattern| pattern.covers_cookie(name));
     if !is_ignored {
-        return Some(name);
+        // A cookie without a name can have a value in Base64, whose padding looks like the end of a name.
+        let may_be_value = pair[name.len()..].iter().all(|byte| *byte == b'=');
+        return Some(if may_be_value { &[] } else { name });
     }
 
     // Some applications also split cookies at a comma or a space, so an ignored cookie could hide a personal one.

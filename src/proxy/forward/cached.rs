@@ -153,7 +153,11 @@ pub(super) async fn respond<S: Server>(
         let reason = if request.is_get_or_head() { "bypass" } else { "method" };
         status = Some(format!("scrimp; fwd={reason}; detail={detail}"));
         count(client, request, &pool, CacheResult::Bypass);
-        client.worker.shared.counters.bypass_reasons.add(pool.owner, &pool.app, &detail);
+
+        // No cache could serve the other methods. Counting them would hide the reasons that the user can change.
+        if request.is_get_or_head() {
+            client.worker.shared.counters.bypass_reasons.add(pool.owner, &pool.app, &detail);
+        }
     }
 
     let is_safe = matches!(request.method(), Some(b"GET" | b"HEAD" | b"OPTIONS" | b"TRACE"));

@@ -242,14 +242,16 @@ fn apps_shows_the_most_frequent_bypass_without_a_value() {
     let reason = || lb.json("/v1/apps")["apps"][0]["cache"]["bypass_reason"].clone();
 
     blog.get("/", "");
+    blog.send("DELETE /", "").response();
     assert!(reason().is_null());
 
     // Send each header more often than the one before it.
     for (count, header, expected) in [
+        (1, "cookie: secret==", "cookie:"),
         (1, "cookie: secret", "cookie:"),
-        (2, "cookie: a\u{9b}2J<b>=secret", "cookie:a"),
-        (3, "authorization: secret", "header:authorization"),
-        (4, "cookie: _ga=secret; consent=secret", "cookie:consent"),
+        (3, "cookie: a\u{9b}2J<b>=secret", "cookie:a"),
+        (4, "authorization: secret", "header:authorization"),
+        (5, "cookie: _ga=secret; consent=secret", "cookie:consent"),
     ] {
         for _ in 0..count {
             blog.get("/", &format!("{header}\r\n"));
