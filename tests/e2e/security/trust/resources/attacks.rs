@@ -198,6 +198,13 @@ fn occupy(attack: &Attack<'_>, headers: &str, pipelined: usize, count: usize, re
     });
 
     assert!(!waiting.iter().any(is_ended), "the shop has lost a request");
+
+    // Close the connections one by one. Each has a thread of the application in this process, and a thousand threads
+    // that exit at once would stall the shop's visitors, which run here too.
+    for stream in open.into_inner().unwrap() {
+        drop(stream);
+        thread::sleep(Duration::from_millis(1));
+    }
     evicted
 }
 
