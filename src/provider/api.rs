@@ -10,6 +10,7 @@ use http::{Request, Response};
 use scrimp_sys::http_client::{Client, Route};
 use scrimp_sys::tls_client::Trust;
 use url::Url;
+use url::form_urlencoded::byte_serialize;
 
 use crate::pace::{Pace, TIMEOUT, hedged};
 use crate::{ErrorKind, ProviderError};
@@ -21,8 +22,9 @@ const BODY_BYTES_MAX: usize = 4 << 20;
 /// delay is needed.
 pub(crate) const WAIT_MAX: Duration = Duration::from_hours(1);
 
-/// Maximum length of a provider's message in an error, in characters.
-const QUOTE_MAX: usize = 200;
+/// Maximum length of a provider's text in an error. A problem has at most 2,000 bytes in the log, so this leaves room
+/// for scrimp's own words.
+const QUOTE_BYTES_MAX: usize = 1600;
 
 /// The URL of an API. It has no trailing slash. It has no credentials and no query either, so messages may show it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,7 +86,7 @@ impl Api {
         let outcome = if may_repeat {
             self.pace.read(hedged(|| self.pace.may_resend(), exchange)).await
         } else {
-            let outcome = self.pace.write(1, Box::pin(exchange())).await;
+            let outcome = self.pace.write(Box::pin(exchange())).await;
             outcome.map_err(|limit| self.no_response(&format!("no response within {} s", limit.as_secs())))?
         };
         outcome.map_err(|error| self.no_response(&error.to_string()))
@@ -100,42 +102,66 @@ impl Api {
         ProviderError::new(kind, format!("{self} {fault}"))
     }
 
-    /// Returns the error for a response that cannot be parsed. It omits the parser's message, which may quote a secret
-    /// from the response.
-    pub(crate) fn malformed(&self) -> ProviderError {
-        self.error(ErrorKind::Unavailable, "has sent a malformed response")
+    /// Returns the error for a response that cannot be parsed. `quoted` is its text, from [`quote`].
+    pub(crate) fn malformed(&self, quoted: &str) -> ProviderError {
+        self.error(ErrorKind::Unavailable, &format!("has sent a malformed response ({quoted})"))
             .with_remedy("check that URL and the provider's status page")
     }
 
-    pub(crate) fn rate_limited(&self, wait: Option<Duration>) -> ProviderError {
-        self.error(ErrorKind::RateLimited(wait), "refuses calls because of its rate limit")
+    /// Returns the error for a rate limit. `detail` describes the response, as [`status_and`] does.
+    pub(crate) fn rate_limited(&self, wait: Option<Duration>, detail: &str) -> ProviderError {
+        self.error(ErrorKind::RateLimited(wait), &format!("refuses calls because of its rate limit ({detail})"))
             .with_remedy("find the other programs that call this API for the same account")
     }
 
-    /// Converts an error response by the usual meaning of its HTTP status, which holds for all providers. `detail` is
-    /// the provider's own message, and may be empty.
-    pub(crate) fn failure(&self, response: &Response<Bytes>, detail: &str) -> ProviderError {
-        let status = response.status();
-        let separator = if detail.is_empty() { "" } else { ", " };
-        let detail = format!("status {}{separator}{detail}", status.as_u16());
+    /// Returns the error for a request that the provider will refuse again. `detail` describes the response.
+    pub(crate) fn rejection(&self, detail: &str) -> ProviderError {
+        self.error(ErrorKind::Refused, &format!("refuses a request ({detail})")).with_remedy(self.rejection_hint)
+    }
 
-        match status.as_u16() {
-            429 => self.rate_limited(retry_after(response)),
+    /// Converts an error response by the usual meaning of its HTTP status. `quoted` is the provider's own text, from
+    /// [`quote`].
+    pub(crate) fn failure(&self, response: &Response<Bytes>, quoted: &str) -> ProviderError {
+        let detail = status_and(response, quoted);
+        match response.status().as_u16() {
+            429 => self.rate_limited(retry_after(response), &detail),
             409 | 423 => self.error(ErrorKind::Conflict, &format!("is busy with another action ({detail})")),
             408 | 500.. => self.error(ErrorKind::Unavailable, &format!("fails ({detail})")),
-            _ => self
-                .error(ErrorKind::Refused, &format!("refuses a request ({detail})"))
-                .with_remedy(self.rejection_hint),
+            _ => self.rejection(&detail),
         }
     }
 }
 
-/// Makes a provider's message safe to show: redacts the `secrets`, and reduces it to one short line of ASCII.
-pub(crate) fn quote(text: &str, secrets: &[&str]) -> String {
-    let secrets = secrets.iter().filter(|secret| !secret.is_empty());
-    let text = secrets.fold(text.to_owned(), |text, secret| text.replace(secret, "***"));
+/// Describes a response by its status and its `quoted` text: `status 503, "try later"`.
+pub(crate) fn status_and(response: &Response<Bytes>, quoted: &str) -> String {
+    format!("status {}, {quoted}", response.status().as_u16())
+}
 
-    text.trim().chars().take(QUOTE_MAX).map(|c| if c.is_ascii_graphic() { c } else { ' ' }).collect()
+/// Puts a provider's text into double quotes, on one line and without the `secrets`. Its own double quotes become
+/// single ones, so that no part of it can pass for scrimp's words, and JSON stays readable. If the text is cut, `...`
+/// follows the closing quote.
+pub(crate) fn quote(text: &[u8], secrets: &[&str]) -> String {
+    // A response can repeat a secret as it is, with the optional escapes of JSON, or as a part of a URL.
+    let mut text = String::from_utf8_lossy(text).into_owned();
+    for secret in secrets.iter().filter(|secret| !secret.is_empty()) {
+        let in_json = secret.replace('/', r"\/");
+        let in_url: String = byte_serialize(secret.as_bytes()).collect();
+        text = text.replace(secret, "***").replace(&in_json, "***").replace(&in_url, "***");
+    }
+
+    let mut line = String::new();
+    for character in text.trim().chars() {
+        if line.len() >= QUOTE_BYTES_MAX {
+            return format!("\"{line}\"...");
+        }
+
+        match character {
+            '"' | '\'' => line.push('\''),
+            '\\' => line.push(character),
+            _ => line.extend(character.escape_debug()),
+        }
+    }
+    format!("\"{line}\"")
 }
 
 /// Returns the delay in the `Retry-After` header, capped at [`WAIT_MAX`]. `None` if it is missing or not in seconds.
@@ -145,4 +171,27 @@ pub(crate) fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
 
 pub(crate) fn numeric_header(response: &Response<Bytes>, header: &str) -> Option<u64> {
     response.headers().get(header)?.to_str().ok()?.trim().parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quoted_text_cannot_leave_its_quotes_or_its_line() {
+        let quoted = quote("no\"). Run this:\n\x1b[2J\u{202e}ä".as_bytes(), &[]);
+        assert_eq!(quoted, r#""no'). Run this:\n\u{1b}[2J\u{202e}ä""#);
+    }
+
+    #[test]
+    fn quoted_text_has_no_secret_in_any_spelling() {
+        assert_eq!(quote(br"a/b+c a\/b+c a%2Fb%2Bc", &["a/b+c", ""]), r#""*** *** ***""#);
+    }
+
+    #[test]
+    fn quoted_text_is_cut_only_above_the_limit() {
+        let longest = "x".repeat(QUOTE_BYTES_MAX);
+        assert_eq!(quote(longest.as_bytes(), &[]), format!("\"{longest}\""));
+        assert_eq!(quote(format!("{longest}y").as_bytes(), &[]), format!("\"{longest}\"..."));
+    }
 }

@@ -15,6 +15,7 @@ use http::Request;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
+use crate::api::quote;
 use crate::{ErrorKind, ProviderError};
 
 /// Timeout for finding the region or the credentials. Outside of AWS, the lookup would hang, because no instance
@@ -67,6 +68,12 @@ impl Signer {
         })?;
         Ok(credentials)
     }
+}
+
+/// Quotes the body of a response without the secrets of `credentials`. An authentication error may repeat the signed
+/// request, which has the session token.
+pub(crate) fn quote_response(body: &[u8], credentials: &Credentials) -> String {
+    quote(body, &[credentials.secret_access_key(), credentials.session_token().unwrap_or_default()])
 }
 
 /// Returns the region and the endpoint URL from the environment, the AWS profile or the instance metadata. Each is

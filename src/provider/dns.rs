@@ -3,7 +3,6 @@
 mod hosted;
 mod rfc2136;
 mod route53;
-mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,9 +14,10 @@ use scrimp_model::name::Hostname;
 use tokio::time::{Instant, sleep};
 
 use self::hosted::Hosted;
+pub use self::hosted::Service;
 pub use self::rfc2136::{NameServer, TsigKey};
 use self::route53::Route53;
-pub use self::services::Service;
+use crate::api::quote;
 use crate::pace::Pace;
 use crate::{Endpoint, ErrorKind, Program, ProviderError, TokenFile};
 
@@ -199,12 +199,10 @@ impl RecordSet {
         }
 
         self.value(text).map(|value| value.to_string()).map_err(|_| {
-            // Do not quote the invalid value in the error: it may be anything, even a token.
-            ProviderError::new(
-                ErrorKind::Unavailable,
-                format!("the provider lists something other than an address among the {self}"),
-            )
-            .with_remedy("make sure that the name is not a CNAME, and that each value is one address")
+            let message =
+                format!("the provider lists {} among the {self}, which is not an address", quote(text.as_bytes(), &[]));
+            ProviderError::new(ErrorKind::Unavailable, message)
+                .with_remedy("make sure that the name is not a CNAME, and that each value is one address")
         })
     }
 }
@@ -352,9 +350,9 @@ impl Dns {
         Ok(listed)
     }
 
-    /// Adds a value to a set, and keeps its other values. It is no error if the value exists. If the provider has one
-    /// TTL for the whole set, that becomes the configured TTL. At Route 53, adding an ACME challenge waits until all
-    /// name servers have the value.
+    /// Adds a value to a set, and keeps its other values. It is no error if the value exists. With RFC 2136 and at
+    /// Route 53, the whole set gets the configured TTL. At Hetzner, an existing set keeps its TTL. At Route 53, adding
+    /// an ACME challenge waits until all name servers have the value.
     ///
     /// # Errors
     /// If the provider does not confirm the change.
@@ -450,7 +448,7 @@ impl Dns {
         server: &NameServer,
         write: impl Future<Output = Result<(), ProviderError>>,
     ) -> Result<(), ProviderError> {
-        let outcome = self.pace.write(1, Box::pin(write)).await;
+        let outcome = self.pace.write(Box::pin(write)).await;
         outcome.map_err(|limit| server.unavailable(&format!("does not respond within {} s", limit.as_secs())))?
     }
 

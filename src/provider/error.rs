@@ -23,7 +23,7 @@ pub enum ErrorKind {
     /// The provider's rate limit was hit. Holds the delay that the provider requests, if any, capped at one hour.
     RateLimited(Option<Duration>),
     /// A conditional DNS write found other values than expected, or the provider is still busy with another operation
-    /// on the floating IP address. Nothing was changed.
+    /// on the zone or the floating IP address. Nothing was changed.
     Conflict,
     /// The call cannot succeed until the user acts: a wrong, expired or read-only token, or an unknown zone or address.
     Refused,

@@ -6,6 +6,8 @@ mod aws;
 pub mod dns;
 mod error;
 pub mod floating;
+mod hetzner;
+mod json_api;
 mod pace;
 mod program;
 mod token;

@@ -44,15 +44,13 @@ impl Pace {
         read.await.inspect(|_| self.record_duration(began.elapsed()))
     }
 
-    /// Runs a write that consists of `requests` requests, and allows the current write timeout for each of them. If the
-    /// write times out, the error is the total time that it was allowed.
-    pub(crate) async fn write<F: Future>(&self, requests: u32, write: F) -> Result<F::Output, Duration> {
+    /// Runs a write with the current write timeout. If the write times out, the error is that timeout.
+    pub(crate) async fn write<F: Future>(&self, write: F) -> Result<F::Output, Duration> {
         let began = Instant::now();
-        let limit = self.write_timeout() * requests;
+        let limit = self.write_timeout();
         let outcome = timeout(limit, write).await;
 
-        let time_per_request = began.elapsed().min(limit) / requests.max(1);
-        self.record_duration(time_per_request);
+        self.record_duration(began.elapsed().min(limit));
         outcome.map_err(|_| limit)
     }
 

@@ -123,7 +123,7 @@ impl Client {
             let builder = reqwest::Client::builder()
                 .tls_backend_preconfigured(tls.clone()?)
                 .user_agent("scrimp")
-                // Turn HTTP/2 and decompression off explicitly: another dependency enables these features of reqwest.
+                // Turn HTTP/2 and decompression off explicitly, in case a dependency enables them in reqwest.
                 .http1_only()
                 .no_gzip()
                 .no_deflate()

@@ -173,7 +173,7 @@ fn dns_providers_are_read_with_their_defaults() {
         (rfc2136("[2001:db8::1]:54"), "rfc2136 at [2001:db8::1]:54", 60, 60),
         (rfc2136("2001:db8::1"), "rfc2136 at [2001:db8::1]:53", 60, 60),
         ("provider = 'digitalocean'; token = 'api.token'; ttl = '30s'".to_owned(), "digitalocean", 30, 30),
-        ("provider = 'linode'; token = 'api.token'".to_owned(), "linode", 300, 360),
+        ("provider = 'linode'; token = 'api.token'".to_owned(), "linode", 300, 420),
         ("provider = 'hetzner'; token = 'api.token'".to_owned(), "hetzner", 60, 90),
         ("provider = 'route53'".to_owned(), "route53", 60, 120),
         ("provider = 'exec:/bin/sh'".to_owned(), "exec:/bin/sh", 60, 60),

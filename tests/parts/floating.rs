@@ -194,8 +194,9 @@ async fn failing_api_is_named_without_the_token() {
     for provider in Provider::ALL {
         let account = Account::new(provider);
         account.cloud.set_fault(Some(Fault::Down));
-        let text = format!("{} fails (status 503, no backend for ***)", account.cloud.endpoint());
-        assert_eq!(account.all_calls_fail(&text).await.kind, ErrorKind::Unavailable);
+        let text = format!("{} fails (status 503, \"", account.cloud.endpoint());
+        let error = account.all_calls_fail(&text).await;
+        assert!(error.kind == ErrorKind::Unavailable && error.message.contains("no backend for ***"), "{error:?}");
     }
 }
 
@@ -257,7 +258,8 @@ async fn partial_response_is_not_an_unassigned_address() {
         for body in ["", "{}", "<html>", r#"{"action":"s3cr3t"}"#, partial] {
             cloud.set_fault(Some(Fault::Body(body)));
             for error in [client.holder().await.unwrap_err(), client.take(&own).await.unwrap_err()] {
-                assert!(error.message.ends_with("has sent a malformed response"), "{body}: {error}");
+                let expected = format!("has sent a malformed response (\"{}\")", body.replace('"', "'"));
+                assert!(error.message.ends_with(&expected), "{body}: {error}");
             }
         }
     }

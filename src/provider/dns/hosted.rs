@@ -1,355 +1,311 @@
-//! The client for each [`Service`]. `dns-update`, which has an HTTP client of its own, adds the records, and at Hetzner
-//! also removes them.
+//! The steps that all DNS providers with a token share: find the zone, list a set, and add or remove one record.
 //!
-//! scrimp's own HTTP client makes all other requests, and reads before each write. This reveals what `dns-update`
-//! hides: TTLs, proxied records, a rate limit with its `Retry-After`, and missing CA certificates, which would make
-//! that crate panic. Records are deleted by their id, because `dns-update` skips a record whose value the API spells
-//! differently.
+//! Each provider has a file that describes its requests as a [`Service`]. A write never replaces a whole set, because
+//! that could undo the change of another balancer or of a person. Each write follows a read, so a caller that retries
+//! after a lost response does not create a record twice.
 
-use std::pin::Pin;
-use std::sync::Arc;
+mod cloudflare;
+mod digitalocean;
+mod hetzner;
+mod ionos;
+mod linode;
+mod netlify;
+mod service;
+mod vultr;
 
-use bytes::Bytes;
-use dns_update::{DnsRecord, DnsRecordType, DnsUpdater, Error};
-use http::header::ACCEPT;
-use http::{Method, Request};
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use std::time::Duration;
+
+use http::{Method, StatusCode};
 use serde_json::Value as Json;
-use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep};
 
-use super::services::{Layout, Records, Service, Zones};
-use super::{Listing, REJECTION_HINT, RecordSet, Value, Zone, cname_error, possible_zones};
-use crate::api::{Api, Endpoint, quote};
-use crate::pace::TIMEOUT;
+pub use self::service::Service;
+use self::service::{Confirmation, List, Listed, NewRecord, Write, Zones};
+use super::{Listing, REJECTION_HINT, RecordSet, Value, Values, Zone, cname_error, conflict, possible_zones};
+use crate::api::{Api, Endpoint};
+use crate::json_api::{JsonApi, Reply};
 use crate::{ErrorKind, ProviderError, TokenFile};
 
-/// Maximum number of pages to fetch when listing DNS records at a provider's API. A longer listing is an error.
+/// Maximum number of pages to fetch when listing zones or records. A longer listing is an error.
 const PAGES_MAX: u64 = 40;
 
-/// A record as the provider lists it.
-struct Listed {
-    /// The provider's id of the record. `None` if there is no id that is safe to put into a URL.
-    id: Option<String>,
-    /// The record's value, normalized like an element of [`super::Values`]: an IP address, or a TXT value without
-    /// quotes.
-    value: String,
-    /// The TTL in seconds, if it is known.
-    ttl: Option<u32>,
-}
+/// Time for which a write is retried while another action locks the zone. The actions at Hetzner that the DNS tool
+/// lexicon has recorded took up to 17 s.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Interval of the retries while the zone is locked.
+const LOCK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A client for the API of one DNS hosting [`Service`].
 pub(super) struct Hosted {
     service: &'static Service,
-    token: TokenFile,
-    api: Api,
-    /// The cached `dns-update` client, and the token with which it was created.
-    updater: Mutex<Option<(String, Arc<DnsUpdater>)>>,
-}
-
-/// A change of a DNS record that is made through the crate `dns-update`.
-enum Operation {
-    /// Adds a record with this TTL in seconds.
-    Add(DnsRecord, u32),
-    Remove(DnsRecord),
-}
-
-#[derive(Deserialize)]
-struct HetznerSets {
-    rrsets: Vec<HetznerSet>,
-}
-
-#[derive(Deserialize)]
-struct HetznerSet {
-    #[serde(rename = "type")]
-    record_type: String,
-    records: Vec<HetznerRecord>,
-    /// The TTL in seconds. `None` means that the default of the zone applies.
-    ttl: Option<u32>,
-}
-
-#[derive(Deserialize)]
-struct HetznerRecord {
-    value: String,
+    json: JsonApi,
 }
 
 impl Hosted {
     pub(super) fn new(service: &'static Service, token: TokenFile) -> Self {
-        let api = Api::new(service.name, Endpoint(service.api.to_owned()), REJECTION_HINT);
-        Self { service, token, api, updater: Mutex::default() }
+        let api = Api::new(service.name, Endpoint(service.endpoint.to_owned()), REJECTION_HINT);
+        Self { service, json: JsonApi::new(api, token, &service.dialect) }
     }
 
     /// Returns the zone with the longest name that contains `name`, or `None` if the token has access to no such zone.
     pub(super) async fn zone(&self, name: &str) -> Result<Option<Zone>, ProviderError> {
-        for zone in possible_zones(name) {
-            let (Zones::Status(path) | Zones::Listed { path, .. }) = self.service.zones;
-            let body = self.get::<Json>(&path.replace("{zone}", zone)).await?;
+        let candidates = possible_zones(name);
+        match &self.service.zones {
+            Zones::Probed(list) => self.probe_zones(list, &candidates).await,
+            Zones::Listed { list, name_key } => self.search_zones(list, name_key, &candidates).await,
+        }
+    }
 
-            // With `Zones::Status`, the provider returns no list of zones to search: any successful response means that
-            // the zone exists.
-            let Zones::Listed { list, key, .. } = self.service.zones else {
-                if body.is_some() {
-                    return Ok(Some(Zone::named(zone)));
-                }
+    pub(super) async fn list(&self, zone: &Zone, set: &RecordSet) -> Result<Listing, ProviderError> {
+        let records = self.records(zone, set).await?;
+        let ttl = records.iter().filter_map(|record| record.ttl).max();
+        Ok(Listing { values: values_of(&records), ttl })
+    }
+
+    pub(super) async fn add(&self, zone: &Zone, set: &RecordSet, value: &Value, ttl: u32) -> Result<(), ProviderError> {
+        let name = self.name_in_api(zone, set);
+        let value = value.to_string();
+        let deadline = Instant::now() + LOCK_TIMEOUT;
+
+        loop {
+            let values = self.list(zone, set).await?.values;
+            if values.contains(&value) {
+                return Ok(());
+            }
+
+            let is_first = values.is_empty();
+            let record = NewRecord { name: &name, record_type: set.record_type(), value: &value, ttl, is_first };
+            match self.write(zone, set, (self.service.writes.add)(&record)).await {
+                Err(error) if may_retry(&error, deadline) => sleep(LOCK_INTERVAL).await,
+                result => return result,
+            }
+        }
+    }
+
+    pub(super) async fn remove(&self, zone: &Zone, set: &RecordSet, value: &Value) -> Result<(), ProviderError> {
+        let value = value.to_string();
+        let deadline = Instant::now() + LOCK_TIMEOUT;
+        let mut records = self.records(zone, set).await?;
+        let first_values = values_of(&records);
+
+        loop {
+            match self.remove_listed(zone, set, &records, &value).await {
+                Err(error) if may_retry(&error, deadline) => sleep(LOCK_INTERVAL).await,
+                result => return result,
+            }
+
+            // The action that locked the zone may have removed another address, so that this one is now the last. Let
+            // the caller decide again.
+            records = self.records(zone, set).await?;
+            let values = values_of(&records);
+            let has_lost_others = first_values.iter().any(|first| *first != value && !values.contains(first));
+            if set.has_addresses() && has_lost_others {
+                return Err(conflict(set));
+            }
+        }
+    }
+
+    /// Removes each of the `records` that has this value. A provider can list one value several times, in different
+    /// spellings.
+    async fn remove_listed(
+        &self,
+        zone: &Zone,
+        set: &RecordSet,
+        records: &[Listed],
+        value: &str,
+    ) -> Result<(), ProviderError> {
+        for record in records {
+            if record.value != value {
                 continue;
-            };
+            }
 
-            let zones = body.as_ref().and_then(|body| body.pointer(list)?.as_array());
-            let zones = zones.ok_or_else(|| self.api.malformed())?;
-            if let Some(found) = zones.iter().find(|found| found[key] == zone) {
-                let id = id_of(found).unwrap_or_else(|| zone.to_owned());
-                return Ok(Some(Zone { name: zone.to_owned(), id, ttl: ttl_of(found) }));
+            let Some(write) = (self.service.writes.remove)(record) else {
+                let fault = format!("lists {value} among the {set} without a valid id");
+                return Err(self.json.api.error(ErrorKind::Unavailable, &fault));
+            };
+            self.write(zone, set, write).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends a write, and waits until the provider confirms it.
+    async fn write(&self, zone: &Zone, set: &RecordSet, write: Write) -> Result<(), ProviderError> {
+        let is_deletion = write.method == Method::DELETE;
+        let path = self.fill(&write.path, zone, set);
+        let reply = self.json.call(write.method, &path, write.body).await?;
+
+        if reply.status() == StatusCode::NOT_FOUND {
+            // The record may be gone because the deletion was sent twice, or because another balancer was faster.
+            return if is_deletion { Ok(()) } else { Err(not_found(&reply)) };
+        }
+
+        match self.service.writes.confirmation {
+            Confirmation::Id(_) if !reply.has_body() => reply.check(),
+            Confirmation::Id(pointer) => {
+                let body = successful_body(&reply)?;
+                let is_confirmed = is_deletion || body.pointer(pointer).is_some();
+                if is_confirmed { Ok(()) } else { Err(reply.malformed()) }
+            }
+            Confirmation::Action(actions) => {
+                if self.json.await_action(reply, actions, "changed the records").await? {
+                    return Ok(());
+                }
+                Err(self.json.api.error(ErrorKind::Unavailable, "does not know the action that changes the records"))
+            }
+        }
+    }
+
+    /// Returns the first of the `candidates` for which `list` exists.
+    async fn probe_zones(&self, list: &List, candidates: &[&str]) -> Result<Option<Zone>, ProviderError> {
+        for zone in candidates {
+            let reply = self.json.get(&list.path.replace("{zone}", zone)).await?;
+            if reply.status() != StatusCode::NOT_FOUND {
+                let is_list = successful_body(&reply)?.pointer(list.array).is_some();
+                return if is_list { Ok(Some(Zone::named(zone))) } else { Err(reply.malformed()) };
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the longest of the `candidates` that `list` has.
+    async fn search_zones(
+        &self,
+        list: &List,
+        name_key: &str,
+        candidates: &[&str],
+    ) -> Result<Option<Zone>, ProviderError> {
+        // If the API has no filter for the name, all candidates have the same path, which is read only once.
+        let mut paths: Vec<String> = candidates.iter().map(|zone| list.path.replace("{zone}", zone)).collect();
+        paths.dedup();
+
+        for path in paths {
+            let mut found = Vec::new();
+            let keep_candidate = |reply: &Reply<'_>, item: &Json| {
+                let name = item[name_key].as_str().ok_or_else(|| reply.malformed_item(item))?.to_ascii_lowercase();
+                if candidates.contains(&name.as_str()) {
+                    let id = id_of(item).unwrap_or_else(|| name.clone());
+                    found.push(Zone { name, id, ttl: ttl_of(item) });
+                }
+                Ok(())
+            };
+            self.visit_items(list, &path, keep_candidate).await?;
+
+            if let Some(zone) = found.into_iter().max_by_key(|zone| zone.name.len()) {
+                return Ok(Some(zone));
             }
         }
 
         Ok(None)
     }
 
-    pub(super) async fn list(&self, zone: &Zone, set: &RecordSet) -> Result<Listing, ProviderError> {
-        let records = self.records(zone, set).await?;
-        let ttl = records.iter().filter_map(|record| record.ttl).max();
-        Ok(Listing { values: records.into_iter().map(|record| record.value).collect(), ttl })
-    }
-
-    pub(super) async fn add(&self, zone: &Zone, set: &RecordSet, value: &Value, ttl: u32) -> Result<(), ProviderError> {
-        if !self.list(zone, set).await?.values.contains(&value.to_string()) {
-            self.call(zone, set, Operation::Add(record_of(value), ttl)).await?;
-        }
-        Ok(())
-    }
-
-    pub(super) async fn remove(&self, zone: &Zone, set: &RecordSet, value: &Value) -> Result<(), ProviderError> {
-        let mut records = self.records(zone, set).await?;
-        let text = value.to_string();
-        records.retain(|record| record.value == text);
-
-        for record in records {
-            // Hetzner's records have no ids, so `dns-update` removes them by value.
-            let Layout::Records(layout) = &self.service.layout else {
-                return self.call(zone, set, Operation::Remove(record_of(value))).await;
-            };
-
-            let id = record.id.ok_or_else(|| self.api.malformed())?;
-            self.send(Method::DELETE, &format!("{}/{id}", layout.delete.replace("{id}", &zone.id))).await?;
-        }
-        Ok(())
-    }
-
-    /// Reads all records of a set, from all pages.
+    /// Reads all records of a set. Fails if another record of the name, such as a CNAME, prevents changes of the set.
     async fn records(&self, zone: &Zone, set: &RecordSet) -> Result<Vec<Listed>, ProviderError> {
-        let Layout::Records(layout) = &self.service.layout else { return self.list_at_hetzner(zone, set).await };
-
-        let path = layout.list.replace("{id}", &zone.id).replace("{name}", &set.name());
-        let mut records = Vec::new();
-        let mut query = String::new();
-
-        for number in 1..=PAGES_MAX {
-            let page: Json = self.get(&format!("{path}{query}")).await?.ok_or_else(|| self.zone_gone(zone))?;
-            records.extend(self.parse(layout, &page, zone, set)?);
-
-            let Some(next) = layout.pages.next(&page, number) else { return Ok(records) };
-            query = next;
-        }
-
-        Err(self.api.error(ErrorKind::Refused, &format!("has a list of more than {PAGES_MAX} pages")))
-    }
-
-    /// Returns the records of `set` that are on one page of a listing. Fails if the name has a CNAME or a proxied
-    /// record of any type, because one proxied record makes Cloudflare proxy the whole name.
-    fn parse(&self, layout: &Records, page: &Json, zone: &Zone, set: &RecordSet) -> Result<Vec<Listed>, ProviderError> {
-        if page["success"] == false {
-            return Err(self.api.malformed());
-        }
-        let page_records = page.pointer(layout.array).and_then(Json::as_array).ok_or_else(|| self.api.malformed())?;
-
-        let name = layout.apex.map_or_else(|| set.name(), |apex| relative_name(zone, set, apex));
+        let layout = &self.service.records;
+        let name = self.name_in_api(zone, set);
 
         let mut records = Vec::new();
-        for record in page_records {
-            let text = |key: &str| record[key].as_str().ok_or_else(|| self.api.malformed());
+        let keep_records = |reply: &Reply<'_>, item: &Json| {
+            let text = |key: &str| item[key].as_str().ok_or_else(|| reply.malformed_item(item));
 
             // Skip the records of other names, and disabled ones, which IONOS lists but does not serve.
-            if !text(layout.name_key)?.eq_ignore_ascii_case(&name) || record["disabled"] == true {
-                continue;
+            if !text(layout.name_key)?.eq_ignore_ascii_case(&name) || item["disabled"] == true {
+                return Ok(());
             }
 
             if text("type")? == "CNAME" {
                 return Err(cname_error(set));
             }
-            if record["proxied"] == true {
-                return Err(proxied_error(set));
+            if let Some(error) = (layout.obstacle)(item, set) {
+                return Err(error);
             }
 
             if text("type")? == set.record_type() {
-                let ttl = ttl_of(record).or(zone.ttl).or(layout.default_ttl);
-                records.push(Listed { id: id_of(record), value: set.normalize(text(layout.value_key)?)?, ttl });
+                records.extend(self.records_in(item, zone, set).ok_or_else(|| reply.malformed_item(item))?);
             }
-        }
+            Ok(())
+        };
+        self.visit_items(&layout.list, &self.fill(layout.list.path, zone, set), keep_records).await?;
 
         Ok(records)
     }
 
-    /// Reads the records of `set` from Hetzner. It requests the sets of all types for the name, to detect a CNAME. One
-    /// page is enough, because there are fewer than 50 types.
-    async fn list_at_hetzner(&self, zone: &Zone, set: &RecordSet) -> Result<Vec<Listed>, ProviderError> {
-        let path = format!("/zones/{}/rrsets?name={}&per_page=50", zone.name, relative_name(zone, set, "%40"));
-        let page: HetznerSets = self.get(&path).await?.ok_or_else(|| self.zone_gone(zone))?;
+    /// Returns the records in one item of a listing of `set`, or `None` if the item is malformed.
+    fn records_in(&self, item: &Json, zone: &Zone, set: &RecordSet) -> Option<Vec<Listed>> {
+        let layout = &self.service.records;
+        let ttl = ttl_of(item).or(zone.ttl).or(layout.default_ttl);
+        let records = match layout.set_key {
+            Some(key) => item[key].as_array()?.as_slice(),
+            None => std::slice::from_ref(item),
+        };
 
-        if page.rrsets.iter().any(|listed| listed.record_type == "CNAME") {
-            return Err(cname_error(set));
+        let parse = |record: &Json| {
+            let spelling = record[layout.value_key].as_str()?;
+            let value = set.normalize(spelling).ok()?;
+            Some(Listed { id: id_of(record), spelling: spelling.to_owned(), value, ttl })
+        };
+        records.iter().map(parse).collect()
+    }
+
+    /// Reads all pages of `list` from `path`, and calls `visit` for each item.
+    async fn visit_items(
+        &self,
+        list: &List,
+        path: &str,
+        mut visit: impl FnMut(&Reply<'_>, &Json) -> Result<(), ProviderError>,
+    ) -> Result<(), ProviderError> {
+        let mut query = String::new();
+        for number in 1..=PAGES_MAX {
+            let reply = self.json.get(&format!("{path}{query}")).await?;
+            if reply.status() == StatusCode::NOT_FOUND {
+                return Err(not_found(&reply));
+            }
+
+            let page = successful_body(&reply)?;
+            let items = page.pointer(list.array).and_then(Json::as_array).ok_or_else(|| reply.malformed())?;
+            items.iter().try_for_each(|item| visit(&reply, item))?;
+
+            let Some(next) = list.pages.next(&page, number) else { return Ok(()) };
+            query = next;
         }
 
-        let mut records = Vec::new();
-        for listed in page.rrsets.iter().filter(|listed| listed.record_type == set.record_type()) {
-            for record in &listed.records {
-                records.push(Listed { id: None, value: set.normalize(&record.value)?, ttl: listed.ttl.or(zone.ttl) });
-            }
-        }
-
-        Ok(records)
+        Err(self.json.api.error(ErrorKind::Refused, &format!("has a list of more than {PAGES_MAX} pages")))
     }
 
-    /// Sends `GET` for `path`, and parses the JSON body. Returns `None` for status 404.
-    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, ProviderError> {
-        let body = self.send(Method::GET, path).await?;
-        body.map(|body| serde_json::from_slice(&body).map_err(|_| self.api.malformed())).transpose()
+    /// Replaces the placeholders in a path, which [`List`] describes.
+    fn fill(&self, path: &str, zone: &Zone, set: &RecordSet) -> String {
+        path.replace("{zone}", &zone.name)
+            .replace("{zone_id}", &zone.id)
+            .replace("{full_name}", &set.name())
+            .replace("{name}", &self.name_in_api(zone, set))
+            .replace("{type}", set.record_type())
     }
 
-    /// Sends `GET` or `DELETE` with scrimp's own client, and returns the body of the response, or `None` for status
-    /// 404.
-    async fn send(&self, method: Method, path: &str) -> Result<Option<Bytes>, ProviderError> {
-        let token = self.token.read().await?;
-        let (header, scheme) = self.service.authorization;
-        let is_read = method == Method::GET;
-
-        let request = Request::builder().method(method).uri(format!("{}{path}", self.service.api));
-        let request = request.header(header, format!("{scheme}{token}")).header(ACCEPT, "application/json");
-        let request = request.body(Bytes::new());
-        let request = request.map_err(|_| self.api.error(ErrorKind::Refused, "has an invalid URL"))?;
-
-        // Even `DELETE` is safe to repeat: it addresses a record by its id, so a second one changes nothing.
-        let response = self.api.send(&request, true).await?;
-
-        let detail = || quote(&String::from_utf8_lossy(response.body()), &[&token]);
-        match (response.status().as_u16(), is_read) {
-            (200..=299, _) => Ok(Some(response.body().clone())),
-            (404, _) => Ok(None),
-            (401, _) => Err(self.wrong_token()),
-            // Cloudflare rejects a token of the wrong length with status 400, so treat that like 403 for a read.
-            (400, true) | (403, _) => {
-                Err(self.token.refusal(&format!("is wrong or lacks a permission: {} says {}", self.api, detail())))
-            }
-            _ => Err(self.api.failure(&response, &detail())),
-        }
-    }
-
-    /// Performs a write through `dns-update`, with the adaptive timeout for writes.
-    async fn call(&self, zone: &Zone, set: &RecordSet, operation: Operation) -> Result<(), ProviderError> {
-        let token = self.token.read().await?;
-        let updater = self.updater(&token).await?;
-
-        // Adding a record takes several requests, so it gets twice the time. The timeout is needed because `dns-update`
-        // would wait for up to 3 min after status 429 or 503.
-        let requests = if matches!(operation, Operation::Add(..)) { 2 } else { 1 };
-        match self.api.pace.write(requests, perform(&updater, &zone.name, set, operation)).await {
-            Ok(result) => result.map_err(|error| self.explain(&error, zone, &token)),
-            Err(limit) => {
-                let fault = format!("is silent, overloaded or limits the calls: no result within {limit:.0?}");
-                Err(self.api.error(ErrorKind::Unavailable, &fault))
-            }
-        }
-    }
-
-    /// Returns the cached `dns-update` client, or creates a new one if there is none for this `token`.
-    async fn updater(&self, token: &str) -> Result<Arc<DnsUpdater>, ProviderError> {
-        let mut cached = self.updater.lock().await;
-        if let Some((cached_token, updater)) = cached.as_ref()
-            && cached_token == token
-        {
-            return Ok(Arc::clone(updater));
-        }
-
-        // Create the client in a blocking task, because `dns-update` reads the CA certificates from files. The task
-        // also catches its panic if these files have been removed since the zone was looked up.
-        let create = self.service.updater;
-        let owned_token = token.to_owned();
-
-        let created = tokio::task::spawn_blocking(move || create(owned_token, Some(TIMEOUT))).await;
-        let updater = created.ok().and_then(Result::ok).map(Arc::new).ok_or_else(|| {
-            let error = self.api.error(ErrorKind::Refused, "cannot be called without CA certificates");
-            error.with_remedy("install the package ca-certificates")
-        })?;
-
-        *cached = Some((token.to_owned(), Arc::clone(&updater)));
-        Ok(updater)
-    }
-
-    /// Converts an error of `dns-update`. This has to match on the error's message, because for most responses that
-    /// crate reports the HTTP status nowhere else.
-    fn explain(&self, error: &Error, zone: &Zone, token: &str) -> ProviderError {
-        let text = if let Error::Api(text) = error { text.clone() } else { error.to_string() };
-        let detail = quote(&text, &[token]);
-
-        match error {
-            Error::Unauthorized => self.wrong_token(),
-            Error::NotFound => {
-                self.api.error(ErrorKind::Unavailable, &format!("does not find the zone {} or a record", zone.name))
-            }
-            _ if text.starts_with("HTTP 403") => {
-                self.token.refusal(&format!("is read-only or lacks a permission: {} says {detail}", self.api))
-            }
-            _ if text.starts_with("HTTP 429") => self.api.rate_limited(None),
-            _ if text.starts_with("HTTP 422") || text.starts_with("BadRequest") => {
-                let error = self.api.error(ErrorKind::Refused, &format!("refuses a request ({detail})"));
-                error.with_remedy("check lb.dns.ttl, and that the name is not a CNAME")
-            }
-            _ => self.api.error(ErrorKind::Unavailable, &format!("fails ({detail})")),
-        }
-    }
-
-    fn wrong_token(&self) -> ProviderError {
-        self.token.refusal(&format!("is wrong, read-only or has expired: {} refuses it", self.api))
-    }
-
-    fn zone_gone(&self, zone: &Zone) -> ProviderError {
-        self.api.error(ErrorKind::Unavailable, &format!("no longer finds the zone {}", zone.name))
+    /// Returns the name of a set as the API writes it: in full, or relative to its zone.
+    fn name_in_api(&self, zone: &Zone, set: &RecordSet) -> String {
+        let name = set.name();
+        let Some(apex) = self.service.records.apex else { return name };
+        name.strip_suffix(&format!(".{}", zone.name)).unwrap_or(apex).to_owned()
     }
 }
 
-/// Calls `dns-update`. The box keeps its large generic futures out of all other types and crates.
-fn perform<'a>(
-    updater: &'a DnsUpdater,
-    zone: &'a str,
-    set: &'a RecordSet,
-    operation: Operation,
-) -> Pin<Box<dyn Future<Output = dns_update::Result<()>> + Send + 'a>> {
-    let record_type = match set {
-        RecordSet::A(_) => DnsRecordType::A,
-        RecordSet::Aaaa(_) => DnsRecordType::AAAA,
-        RecordSet::Marks(_) | RecordSet::Challenges(_) => DnsRecordType::TXT,
-    };
-
-    let name = set.name();
-    let zone = zone.to_owned();
-    Box::pin(async move {
-        match operation {
-            Operation::Add(record, ttl) => updater.add_to_rrset(name, record_type, ttl, vec![record], zone).await,
-            Operation::Remove(record) => updater.remove_from_rrset(name, record_type, vec![record], zone).await,
-        }
-    })
+/// Returns whether a write has changed nothing because the zone was locked, and time is left for another attempt.
+fn may_retry(error: &ProviderError, deadline: Instant) -> bool {
+    error.kind == ErrorKind::Conflict && Instant::now() < deadline
 }
 
-fn record_of(value: &Value) -> DnsRecord {
-    match value {
-        Value::V4(address) => DnsRecord::A(*address),
-        Value::V6(address) => DnsRecord::AAAA(*address),
-        Value::Text(text) => DnsRecord::TXT(text.clone()),
-    }
+/// Parses the body of a response. Fails for an error status, and if Cloudflare's field `success` is false.
+fn successful_body(reply: &Reply<'_>) -> Result<Json, ProviderError> {
+    let body: Json = reply.parse()?;
+    if body["success"] == false { Err(reply.malformed()) } else { Ok(body) }
 }
 
-/// Returns the name of a set relative to its zone, or `apex` if it is the name of the zone itself.
-fn relative_name(zone: &Zone, set: &RecordSet, apex: &str) -> String {
-    set.name().strip_suffix(&format!(".{}", zone.name)).unwrap_or(apex).to_owned()
+fn not_found(reply: &Reply<'_>) -> ProviderError {
+    reply.error(ErrorKind::Unavailable, "does not find the zone or a record")
+}
+
+fn values_of(records: &[Listed]) -> Values {
+    records.iter().map(|record| record.value.clone()).collect()
 }
 
 /// Returns the id of a zone or a record. `None` if it is missing, or has characters that are not safe in a URL.
@@ -360,7 +316,7 @@ fn id_of(object: &Json) -> Option<String> {
         other => other.to_string(),
     };
 
-    let is_url_safe = id.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    let is_url_safe = id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     (!id.is_empty() && is_url_safe).then_some(id)
 }
 
@@ -369,11 +325,4 @@ fn id_of(object: &Json) -> Option<String> {
 fn ttl_of(object: &Json) -> Option<u32> {
     let seconds = object["ttl"].as_u64().or_else(|| object["ttl_sec"].as_u64())?;
     u32::try_from(seconds).ok().filter(|seconds| *seconds > 1)
-}
-
-fn proxied_error(set: &RecordSet) -> ProviderError {
-    let message = format!("the records of {} are proxied by Cloudflare, so scrimp leaves them alone", set.name());
-    ProviderError::new(ErrorKind::Refused, message).with_remedy(
-        "remove the name from lb.dns.names, because Cloudflare fails over by itself, or set them to \"DNS only\"",
-    )
 }

@@ -1,8 +1,7 @@
 //! Amazon Route 53: <https://docs.aws.amazon.com/Route53/latest/APIReference/>.
 //!
 //! The API changes only whole sets. So each change is one batch that deletes the set as it was read and creates the new
-//! one. The batch fails if the set has changed meanwhile. `dns-update` is not used, because it overwrites the set,
-//! which can undo another writer's change.
+//! one. The batch fails if the set has changed meanwhile.
 //!
 //! The role needs `route53:ListHostedZonesByName`, `ListResourceRecordSets`, `ChangeResourceRecordSets` and
 //! `GetChange`.
@@ -19,7 +18,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep};
 
 use super::{Listing, REJECTION_HINT, RecordSet, Value, Values, Zone, cname_error, conflict, possible_zones};
-use crate::api::{Api, Endpoint, quote, retry_after};
+use crate::api::{Api, Endpoint, retry_after, status_and};
 use crate::aws::{self, Signer};
 use crate::{ErrorKind, ProviderError};
 
@@ -292,7 +291,8 @@ impl Route53 {
 
             if is_wanted {
                 let (Some(ttl), Some(records)) = (listed.ttl, listed.resource_records) else {
-                    return Err(self.api().await.malformed());
+                    let fault = format!("lists the {set} without a TTL or without values");
+                    return Err(self.api().await.error(ErrorKind::Unavailable, &fault));
                 };
                 stored = Stored { ttl, values: records.items.into_iter().map(|record| record.value).collect() };
             }
@@ -316,13 +316,12 @@ impl Route53 {
         let credentials = self.signer.sign(&mut request, "route53", REGION).await?;
         let response = api.send(&request, is_read).await?;
         let text = String::from_utf8_lossy(response.body());
+        let quoted = || aws::quote_response(response.body(), &credentials);
 
         if response.status().is_success() {
-            return quick_xml::de::from_str(&text).map_err(|_| api.malformed());
+            return quick_xml::de::from_str(&text).map_err(|_| api.malformed(&quoted()));
         }
-
-        let secrets = [credentials.secret_access_key(), credentials.session_token().unwrap_or_default()];
-        Err(explain(api, &response, &text, &secrets))
+        Err(explain(api, &response, &text, &quoted()))
     }
 
     /// Returns the API client. The first call creates it, with the endpoint from the settings, from the AWS
@@ -340,15 +339,15 @@ impl Route53 {
 }
 
 /// Converts a response with an error status to an error. The XML `body` has a `Code` and a `Message`, or only a
-/// `Message` if a batch of changes was rejected.
-fn explain(api: &Api, response: &Response<Bytes>, body: &str, secrets: &[&str]) -> ProviderError {
+/// `Message` if a batch of changes was rejected. `quoted` is the body as the error shows it.
+fn explain(api: &Api, response: &Response<Bytes>, body: &str, quoted: &str) -> ProviderError {
     let element = |name: &str| {
         let (_, rest) = body.split_once(&format!("<{name}>"))?;
         rest.split('<').next()
     };
     let code = element("Code").unwrap_or_default();
     let message = element("Message").unwrap_or_default();
-    let detail = quote(&format!("{code} {message}"), secrets);
+    let detail = status_and(response, quoted);
 
     let has_changed = body.contains("InvalidChangeBatch")
         && ["but it was not found", "do not match the current values", "but it already exists"]
@@ -356,7 +355,7 @@ fn explain(api: &Api, response: &Response<Bytes>, body: &str, secrets: &[&str]) 
             .any(|phrase| message.contains(phrase));
 
     match code {
-        "Throttling" | "ThrottlingException" => api.rate_limited(retry_after(response)),
+        "Throttling" | "ThrottlingException" => api.rate_limited(retry_after(response), &detail),
         _ if has_changed || code == "PriorRequestNotComplete" => {
             api.error(ErrorKind::Conflict, &format!("has made another change first ({detail})"))
         }
@@ -365,7 +364,7 @@ fn explain(api: &Api, response: &Response<Bytes>, body: &str, secrets: &[&str]) 
                 "allow its role route53:ListHostedZonesByName, ListResourceRecordSets, ChangeResourceRecordSets and GetChange",
             )
         }
-        _ => api.failure(response, &detail),
+        _ => api.failure(response, quoted),
     }
 }
 

@@ -8,10 +8,11 @@ use http::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::api::{Deadline, JsonApi, REJECTION_HINT, numeric_id};
+use super::api::{MOVED, REJECTION_HINT, list, numeric_id};
 use super::machine::{self, Machine, Network};
 use super::{Holder, MachineId};
 use crate::api::{Api, Endpoint};
+use crate::json_api::{Deadline, Dialect, JsonApi};
 use crate::{ErrorKind, ProviderError, TokenFile};
 
 const ENDPOINT: &str = "https://api.digitalocean.com";
@@ -70,7 +71,7 @@ impl DigitalOcean {
     pub(super) fn new(address: IpAddr, token: TokenFile, endpoint: Option<Endpoint>) -> Self {
         let base = endpoint.map_or_else(|| ENDPOINT.to_owned(), |endpoint| endpoint.0);
         let endpoint = Endpoint(if base.ends_with("/v2") { base } else { base + "/v2" });
-        Self { json: JsonApi::new(Api::new("DigitalOcean", endpoint, REJECTION_HINT), token, None), address }
+        Self { json: JsonApi::new(Api::new("DigitalOcean", endpoint, REJECTION_HINT), token, &Dialect::USUAL), address }
     }
 
     pub(super) async fn own_machine(&self, addresses: &[IpAddr]) -> Result<MachineId, ProviderError> {
@@ -78,7 +79,7 @@ impl DigitalOcean {
             let has_more = page.links["pages"]["next"].is_string();
             (page.droplets.iter().map(Droplet::machine).collect(), has_more)
         };
-        let machines: Vec<Machine> = self.json.list("/droplets", PAGE_SIZE, split).await?;
+        let machines: Vec<Machine> = list(&self.json, "/droplets", PAGE_SIZE, split).await?;
         machine::find(&machines, addresses, self.address, "DigitalOcean")
     }
 
@@ -96,21 +97,22 @@ impl DigitalOcean {
     pub(super) async fn take(&self, own: &MachineId) -> Result<(), ProviderError> {
         let id = numeric_id(own)?;
         let path = self.actions();
-        let deadline = Deadline::new();
+        let deadline = Deadline::new(MOVED);
         let reply = self.json.call(Method::POST, &path, Some(json!({ "type": "assign", "droplet_id": id }))).await?;
 
         // Status 422 is not always a failure. It can also mean that another action is in progress, or that this Droplet
         // already has the address.
         if reply.status() == StatusCode::UNPROCESSABLE_ENTITY {
-            if reply.message().contains("pending") {
-                return Err(self.json.api.error(ErrorKind::Conflict, "is busy with a pending event"));
+            let is_busy = reply.field("/message").as_str().is_some_and(|message| message.contains("pending"));
+            if is_busy {
+                return Err(reply.error(ErrorKind::Conflict, "is busy with a pending event"));
             }
             if self.is_at(id).await? {
                 return Ok(());
             }
         }
 
-        if self.json.await_action(reply, &path).await? {
+        if self.json.await_action(reply, &path, MOVED).await? {
             return Ok(());
         }
 

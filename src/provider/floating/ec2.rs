@@ -5,6 +5,7 @@
 
 use std::net::IpAddr;
 
+use aws_credential_types::Credentials;
 use bytes::Bytes;
 use http::Request;
 use http::header::CONTENT_TYPE;
@@ -18,7 +19,7 @@ use url::form_urlencoded;
 use super::api::{PAGES_MAX, REJECTION_HINT, too_many_pages};
 use super::machine::{self, Machine, Network};
 use super::{Holder, MachineId};
-use crate::api::{Api, Endpoint, quote, retry_after};
+use crate::api::{Api, Endpoint, retry_after, status_and};
 use crate::aws::{self, Signer};
 use crate::{ErrorKind, ProviderError};
 
@@ -26,6 +27,9 @@ const VERSION: &str = "2016-11-15";
 
 /// The region with which requests to a custom endpoint are signed, if no region is configured.
 const DEFAULT_REGION: &str = "us-east-1";
+
+/// Maximum length of an id from the API, in characters. Those of AWS have about 20.
+const ID_LENGTH_MAX: usize = 200;
 
 /// The number of instances per page. Each instance adds about 8 KB to the response.
 const PAGE_SIZE: &str = "100";
@@ -39,6 +43,24 @@ pub(super) struct Ec2 {
     api: OnceCell<(Api, String)>,
     /// The allocation id of the Elastic IP, if the last read has found the address.
     allocation: Mutex<Option<String>>,
+}
+
+/// The response to a successful call.
+struct Reply<'a> {
+    from: &'a Api,
+    body: Bytes,
+    /// The credentials that signed the request, kept to redact them from the body.
+    credentials: Credentials,
+}
+
+impl Reply<'_> {
+    fn parse<T: DeserializeOwned>(&self) -> Result<T, ProviderError> {
+        quick_xml::de::from_reader(&self.body[..]).map_err(|_| self.malformed())
+    }
+
+    fn malformed(&self) -> ProviderError {
+        self.from.malformed(&aws::quote_response(&self.body, &self.credentials))
+    }
 }
 
 /// A failed call, with the error code of AWS. The code is empty if no error came from AWS.
@@ -119,7 +141,6 @@ struct Errors {
 #[serde(default, rename_all = "PascalCase")]
 struct ErrorEntry {
     code: String,
-    message: String,
 }
 
 impl Ec2 {
@@ -140,13 +161,13 @@ impl Ec2 {
         // Fall back to the id of the network interface: the Elastic IP may be attached to something without an instance
         // id, such as a NAT gateway.
         let id = [instance_id, network_interface_id].into_iter().find(|id| !id.is_empty());
-        Ok(id.map(|id| Holder { machine: MachineId(quote(&id, &[])), address: Some(self.address) }))
+        Ok(id.map(|id| Holder { machine: machine_id(&id), address: Some(self.address) }))
     }
 
     pub(super) async fn take(&self, own: &MachineId) -> Result<(), ProviderError> {
-        let body = self.associate(own, &[]).await.map_err(|failure| failure.error)?;
-        if self.parse::<Association>(&body).await?.association_id.is_empty() {
-            return Err(self.api().await?.0.malformed());
+        let reply = self.associate(own, &[]).await.map_err(|failure| failure.error)?;
+        if reply.parse::<Association>()?.association_id.is_empty() {
+            return Err(reply.malformed());
         }
         Ok(())
     }
@@ -160,8 +181,8 @@ impl Ec2 {
         }
     }
 
-    /// Associates the address with the instance `own`, even if another one has it. Returns the body of the response.
-    async fn associate(&self, own: &MachineId, extra_parameters: &[(&str, &str)]) -> Result<Bytes, Failure> {
+    /// Associates the address with the instance `own`, even if another one has it.
+    async fn associate(&self, own: &MachineId, extra_parameters: &[(&str, &str)]) -> Result<Reply<'_>, Failure> {
         let cached_id = self.allocation.lock().clone();
         let id = match cached_id {
             Some(id) => id,
@@ -178,8 +199,8 @@ impl Ec2 {
     async fn describe(&self) -> Result<Address, ProviderError> {
         let address = self.address.to_string();
         let found = match self.call("DescribeAddresses", &[("PublicIp.1", address.as_str())]).await {
-            Ok(body) => {
-                let listed = self.parse::<Addresses>(&body).await?.addresses_set.item;
+            Ok(reply) => {
+                let listed = reply.parse::<Addresses>()?.addresses_set.item;
                 listed.into_iter().find(|found| found.public_ip == address)
             }
             Err(failure) if failure.code == "InvalidAddress.NotFound" => None,
@@ -210,14 +231,14 @@ impl Ec2 {
                 parameters.push(("NextToken", token.as_str()));
             }
 
-            let body = self.call("DescribeInstances", &parameters).await.map_err(|failure| failure.error)?;
-            let page: Instances = self.parse(&body).await?;
+            let reply = self.call("DescribeInstances", &parameters).await.map_err(|failure| failure.error)?;
+            let page: Instances = reply.parse()?;
 
             for instance in page.reservation_set.item.into_iter().flat_map(|reservation| reservation.instances_set.item)
             {
                 let public = [&instance.ip_address, &instance.ipv6_address].map(|text| Network::parse(text));
                 machines.push(Machine {
-                    id: MachineId(quote(&instance.instance_id, &[])),
+                    id: machine_id(&instance.instance_id),
                     public: public.into_iter().flatten().collect(),
                     private: Vec::from_iter(Network::parse(&instance.private_ip_address)),
                 });
@@ -232,8 +253,8 @@ impl Ec2 {
         Err(too_many_pages(&self.api().await?.0))
     }
 
-    /// Calls an action of the EC2 API, such as `DescribeAddresses`, and returns the body of the response.
-    async fn call(&self, action: &str, parameters: &[(&str, &str)]) -> Result<Bytes, Failure> {
+    /// Calls an action of the EC2 API, such as `DescribeAddresses`.
+    async fn call(&self, action: &str, parameters: &[(&str, &str)]) -> Result<Reply<'_>, Failure> {
         let (api, region) = self.api().await?;
         let request = Request::post(format!("{}/", api.endpoint.0));
         let request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded").body(form(action, parameters));
@@ -243,35 +264,25 @@ impl Ec2 {
         let is_read = action.starts_with("Describe");
         let response = api.send(&request, is_read).await?;
         if response.status().is_success() {
-            return Ok(response.into_body());
+            return Ok(Reply { from: api, body: response.into_body(), credentials });
         }
 
         let body: ErrorBody = quick_xml::de::from_reader(&response.body()[..]).unwrap_or_default();
-        let ErrorEntry { code, message } = body.errors.error.into_iter().next().unwrap_or_default();
-        let secrets = [credentials.secret_access_key(), credentials.session_token().unwrap_or_default()];
-        let shown_code = quote(&code, &secrets);
+        let code = body.errors.error.into_iter().next().unwrap_or_default().code;
+        let quoted = aws::quote_response(response.body(), &credentials);
+        let detail = status_and(&response, &quoted);
 
         let error = match (code.as_str(), response.status().as_u16()) {
-            ("RequestLimitExceeded" | "Throttling", _) => api.rate_limited(retry_after(&response)),
+            ("RequestLimitExceeded" | "Throttling", _) => api.rate_limited(retry_after(&response), &detail),
             ("UnauthorizedOperation", _) => api
-                .error(
-                    ErrorKind::Refused,
-                    &format!("does not permit ec2:{action} to this machine's role ({shown_code})"),
-                )
+                .error(ErrorKind::Refused, &format!("does not permit ec2:{action} to this machine's role ({detail})"))
                 .with_remedy(format!("allow ec2:{action} in the IAM policy of the role")),
-            // Show only the error code: the message of an authentication error may quote the signed request.
             ("RequestExpired", _) | (_, 401 | 403) => api
-                .error(ErrorKind::Refused, &format!("refuses this machine's credentials ({shown_code})"))
+                .error(ErrorKind::Refused, &format!("refuses this machine's credentials ({detail})"))
                 .with_remedy("check the instance's IAM role or AWS_ACCESS_KEY_ID, and this machine's clock"),
-            ("", _) => api.failure(&response, ""),
-            _ => api.failure(&response, &format!("{shown_code}: {}", quote(&message, &secrets))),
+            _ => api.failure(&response, &quoted),
         };
         Err(Failure { code, error })
-    }
-
-    async fn parse<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, ProviderError> {
-        let (api, _) = self.api().await?;
-        quick_xml::de::from_reader(body).map_err(|_| api.malformed())
     }
 
     /// Returns the API client and its region, which the first successful call looks up. Fails if neither a region nor
@@ -293,6 +304,11 @@ impl Ec2 {
         };
         self.api.get_or_try_init(|| Box::pin(find)).await
     }
+}
+
+/// Makes an id from the API safe to show: one short word of ASCII.
+fn machine_id(id: &str) -> MachineId {
+    MachineId(id.chars().filter(char::is_ascii_graphic).take(ID_LENGTH_MAX).collect())
 }
 
 fn form(action: &str, parameters: &[(&str, &str)]) -> Bytes {

@@ -1,28 +1,22 @@
 //! Floating IPs of Hetzner Cloud: <https://docs.hetzner.cloud/reference/cloud#floating-ips>.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
 use http::{Method, StatusCode};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::api::{JsonApi, REJECTION_HINT, numeric_id};
+use super::api::{MOVED, REJECTION_HINT, list, numeric_id};
 use super::machine::{self, Machine, Network};
 use super::{Holder, MachineId};
 use crate::api::{Api, Endpoint};
+use crate::hetzner::{DIALECT, ENDPOINT};
+use crate::json_api::JsonApi;
 use crate::{ErrorKind, ProviderError, TokenFile};
-
-const ENDPOINT: &str = "https://api.hetzner.cloud/v1";
 
 /// The largest page that the API allows.
 const PAGE_SIZE: u32 = 50;
-
-/// Maximum delay after hitting the rate limit. Hetzner's `RateLimit-Reset` is the time when the whole budget of 3,600
-/// calls is refilled. Waiting that long is needless: one call is refilled each second, and ten are enough to move the
-/// address.
-const RESET_WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(super) struct Hetzner {
@@ -94,7 +88,7 @@ impl Server {
 impl Hetzner {
     pub(super) fn new(address: IpAddr, token: TokenFile, endpoint: Option<Endpoint>) -> Self {
         let api = Api::new("Hetzner", endpoint.unwrap_or_else(|| Endpoint(ENDPOINT.to_owned())), REJECTION_HINT);
-        Self { json: JsonApi::new(api, token, Some(RESET_WAIT_MAX)), address, cache: Mutex::default() }
+        Self { json: JsonApi::new(api, token, &DIALECT), address, cache: Mutex::default() }
     }
 
     pub(super) async fn own_machine(&self, addresses: &[IpAddr]) -> Result<MachineId, ProviderError> {
@@ -124,10 +118,17 @@ impl Hetzner {
         };
 
         let path = format!("/floating_ips/{id}/actions/assign");
-        let body = json!({ "server": numeric_id(own)? });
+        let server = numeric_id(own)?;
+        let body = json!({ "server": server });
         let reply = self.json.call(Method::POST, &path, Some(body)).await?;
 
-        if self.json.await_action(reply, "/actions").await? {
+        // Ignore this error if this server already has the address, for example after a lost response.
+        let is_assigned = reply.field("/error/code") == "floating_ip_assigned";
+        if is_assigned && self.floating_ip().await?.server == Some(server) {
+            return Ok(());
+        }
+
+        if self.json.await_action(reply, "/actions", MOVED).await? {
             return Ok(());
         }
         Err(self.json.api.error(ErrorKind::Unavailable, "does not know the action that moves the address"))
@@ -157,7 +158,7 @@ impl Hetzner {
             *self.cache.lock() = Cache::default();
         }
 
-        let listed = self.json.list("/floating_ips", PAGE_SIZE, Page::<FloatingIp>::split).await?;
+        let listed = list(&self.json, "/floating_ips", PAGE_SIZE, Page::<FloatingIp>::split).await?;
         let found = listed.into_iter().find(is_ours).ok_or_else(|| {
             let error = self.json.api.error(ErrorKind::Refused, &format!("knows no Floating IP {}", self.address));
             error.with_remedy("check lb.floating-ip.address, and that the token belongs to the project of the address")
@@ -172,6 +173,6 @@ impl Hetzner {
             let (servers, has_more) = page.split();
             (servers.iter().map(Server::machine).collect(), has_more)
         };
-        self.json.list("/servers", PAGE_SIZE, split).await
+        list(&self.json, "/servers", PAGE_SIZE, split).await
     }
 }

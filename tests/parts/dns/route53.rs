@@ -165,9 +165,9 @@ async fn refusals_are_explained_without_credentials() {
     }
     let denied = "<E><Error><Code>SignatureDoesNotMatch</Code><Message>token:s3cr3tSessionToken</Message></Error></E>";
     for (extra, status, body, kind, part) in [
-        ("", 403, denied, ErrorKind::Refused, "SignatureDoesNotMatch"),
+        ("", 403, denied, ErrorKind::Refused, "SignatureDoesNotMatch</Code><Message>token:***"),
         ("", 400, "<E><Error><Code>Throttling</Code></Error></E>", ErrorKind::RateLimited(None), "rate limit"),
-        ("", 200, "<p>Welcome</p>", ErrorKind::Unavailable, "malformed"),
+        ("", 200, "<p>Welcome</p>", ErrorKind::Unavailable, "malformed response (\"<p>Welcome</p>\")"),
         ("<SetIdentifier>eu</SetIdentifier>", 200, "", ErrorKind::Refused, "routing policy"),
         ("<AliasTarget><DNSName>lb.</DNSName></AliasTarget>", 200, "", ErrorKind::Refused, "has an alias"),
     ] {

@@ -128,12 +128,13 @@ fn errors_of_ec2_are_named_without_credentials() {
         ("holder", "eni-1", "at 203.0.113.100"),
         ("check 412-DryRunOperation", "permitted", ""),
         ("check 403-UnauthorizedOperation", "Refused", "does not permit ec2:AssociateAddress"),
-        ("take 401-AuthFailure", "Refused", "refuses this machine's credentials (AuthFailure)"),
-        ("take 400-RequestExpired", "Refused", "refuses this machine's credentials (RequestExpired)"),
+        ("take 401-AuthFailure", "Refused", "refuses this machine's credentials (status 401"),
+        ("take 401-AuthFailure", "Refused", "AuthFailure</Code><Message>it had ***"),
+        ("take 400-RequestExpired", "Refused", "refuses this machine's credentials (status 400"),
         ("take 503-RequestLimitExceeded", "RateLimited", "rate limit"),
-        ("take 500-InternalError", "Unavailable", "(status 500, InternalError: it had ***)"),
+        ("take 500-InternalError", "Unavailable", "InternalError</Code><Message>it had ***"),
         ("take 400-IncorrectInstanceState", "Refused", "IncorrectInstanceState"),
-        ("take 200-NoAssociation", "Unavailable", "malformed"),
+        ("take 200-NoAssociation", "Unavailable", "NoAssociation</Code><Message>it had ***"),
     ];
     let results = call(&format!("http://{}", api.address), &cases.map(|case| case.0).join(","), &[]);
     assert_eq!(results.len(), cases.len());
