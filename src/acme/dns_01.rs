@@ -50,10 +50,17 @@ pub(super) struct Provider {
     /// The cache of zone lookups: whether the API token covers each domain, and when that entry expires. The rate limit
     /// of [`Pace`] bounds the number of entries.
     zones: Mutex<BTreeMap<Hostname, (bool, Instant)>>,
-    /// Until when [`Dns01::is_known_zone`] makes no lookup, because the provider has failed.
-    paused_until: Mutex<Option<Instant>>,
+    pause: Mutex<Option<Pause>>,
     /// Cancelled when a reload has changed the settings.
     replaced: CancellationToken,
+}
+
+/// The time in which [`Dns01::is_known_zone`] makes no lookup, because the provider has failed.
+#[derive(Debug, Clone, Copy)]
+struct Pause {
+    until: Instant,
+    /// When the provider's `Retry-After` ends. A reload shortens the pause to this.
+    retry_after_end: Instant,
 }
 
 impl Provider {
@@ -108,33 +115,40 @@ impl Dns01 {
         }
     }
 
-    /// Applies the settings after a reload. Returns whether they differ from the last ones.
-    pub(super) fn set_settings(&self, settings: Option<DnsSettings>) -> bool {
+    /// Replaces the provider if `settings` differ from the last ones.
+    pub(super) fn set_settings(&self, settings: Option<DnsSettings>) {
         let old = self.provider();
-        let has_changed = old.as_ref().map(|old| &old.settings) != settings.as_ref();
+        if old.as_ref().map(|old| &old.settings) == settings.as_ref() {
+            return;
+        }
 
-        if has_changed {
-            *self.provider.lock() = settings.map(|settings| {
-                Arc::new(Provider {
-                    dns: Dns::new(settings.clone()),
-                    settings,
-                    zones: Mutex::default(),
-                    paused_until: Mutex::default(),
-                    replaced: CancellationToken::new(),
-                })
-            });
-            if let Some(old) = old {
-                old.replaced.cancel();
-            }
-        } else if let Some(provider) = old {
+        *self.provider.lock() = settings.map(|settings| {
+            Arc::new(Provider {
+                dns: Dns::new(settings.clone()),
+                settings,
+                zones: Mutex::default(),
+                pause: Mutex::default(),
+                replaced: CancellationToken::new(),
+            })
+        });
+        if let Some(old) = old {
+            old.replaced.cancel();
+        }
+    }
+
+    /// Ends the backoff of the zone lookups and the cleanups after a reload. A `Retry-After` still applies.
+    pub(super) fn end_backoffs(&self) {
+        if let Some(provider) = self.provider() {
             // The token file may have a new API token even if the settings are equal, so forget the cached lookups.
             provider.zones.lock().clear();
-            *provider.paused_until.lock() = None;
+
+            if let Some(pause) = provider.pause.lock().as_mut() {
+                pause.until = pause.retry_after_end;
+            }
         }
 
         self.ledger.lock().recheck_now(Instant::now());
         self.wake.notify_one();
-        has_changed
     }
 
     /// Returns the provider, or `None` without `[lb.dns]`.
@@ -166,16 +180,17 @@ impl Dns01 {
     /// Like [`Dns01::has_zone`], but returns `false` while the provider fails. Each outage is logged once.
     pub(super) async fn is_known_zone(&self, domain: &Hostname) -> bool {
         let Some(provider) = self.provider() else { return false };
-        if provider.paused_until.lock().is_some_and(|until| Instant::now() < until) {
+        if provider.pause.lock().is_some_and(|pause| Instant::now() < pause.until) {
             return false;
         }
 
         self.has_zone(domain).await.unwrap_or_else(|error| {
             let now = Instant::now();
-            let backoff = error.retry_after.unwrap_or_default().max(ZONE_BACKOFF);
-            let last = provider.paused_until.lock().replace(now + backoff);
+            let retry_after_end = now + error.retry_after.unwrap_or_default();
+            let until = retry_after_end.max(now + ZONE_BACKOFF);
+            let last = provider.pause.lock().replace(Pause { until, retry_after_end });
 
-            let is_new_outage = last.is_none_or(|until| until + ZONE_LIFETIME < now);
+            let is_new_outage = last.is_none_or(|last| last.until + ZONE_LIFETIME < now);
             if is_new_outage {
                 warn!("cannot find the DNS zone of {domain}: {}", error.reason);
             }

@@ -33,6 +33,18 @@ pub(super) struct Entry {
     pub(super) is_public: bool,
     /// Why the balancer cannot get a certificate.
     pub(super) problem: Option<Reason>,
+    /// The earlier attempts to get a certificate, or `None` if none is known.
+    #[serde(with = "wire::added")]
+    pub(super) attempts: Option<Attempts>,
+}
+
+/// The earlier attempts of all balancers to get the certificate of one name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Attempts {
+    /// The times of the orders that have failed within the last hour, in Unix milliseconds.
+    pub(super) failed_orders: Vec<u64>,
+    /// How many balancers have had their turn to order the first certificate. 0 if there is a certificate.
+    pub(super) turn: u64,
 }
 
 /// A balancer's list of domain names with the state of their certificates, which the other balancers fetch.
@@ -49,6 +61,9 @@ pub struct Index {
     /// The digests of the other balancers' ACME challenges that this balancer is ready to respond to. A balancer that
     /// orders a certificate waits until all others list its challenge here.
     pub(super) answered: Vec<[u8; 32]>,
+    /// How often the balancer was reloaded since its start. Each increase ends the backoffs of the other balancers.
+    #[serde(with = "wire::added")]
+    pub(super) reloads: Option<u64>,
 }
 
 /// The index (list of certificates) of each other balancer, with a digest of that index and of this node's cluster
@@ -223,11 +238,21 @@ mod tests {
             is_ordering: true,
             is_public: false,
             problem,
+            attempts: None,
         };
-        let index =
-            Index { entries: vec![entry.clone()], no_https: true, key: Some("tag".into()), answered: vec![[3; 32]] };
+        let index = Index {
+            entries: vec![entry.clone()],
+            no_https: true,
+            key: Some("tag".into()),
+            answered: vec![[3; 32]],
+            reloads: None,
+        };
 
         check_format("certificates-index", Growth::Bytes, wire::encode(&index), wire::decode::<Index>);
+
+        let attempts = Some(Attempts { failed_orders: vec![6], turn: 7 });
+        let failing = Index { entries: vec![Entry { attempts, ..entry.clone() }], reloads: Some(8), ..index.clone() };
+        check_format("certificates-index-attempts", Growth::Bytes, wire::encode(&failing), wire::decode::<Index>);
 
         let newer = (vec![wire::Part(Some((entry, "new field")))], index.no_https, &index.key, &index.answered);
         assert_eq!(wire::decode(&wire::encode(&newer)), Some(index));

@@ -101,7 +101,7 @@ pub struct Sources {
     /// The cluster's public IP addresses (`lb.public-addresses`). Certificates are ordered for them if an application
     /// has no domain.
     pub addresses: watch::Receiver<Vec<IpAddr>>,
-    /// The DNS provider of `[lb.dns]`. Each reload sends it again, even if it is unchanged.
+    /// The DNS provider of `[lb.dns]`. Each reload sends it again, even if it is unchanged, and so ends each backoff.
     pub dns: watch::Receiver<Option<DnsSettings>>,
     /// The number of DNS address records that the failover has added. A new record may make a domain point to this
     /// cluster, so each increment retries the domains that have failed the check for that.
@@ -252,7 +252,11 @@ impl Https {
             had_conflict = has_conflict;
             core.set_no_https(has_conflict);
 
-            core.set_balancers(&sources.roster.get_and_update(), others.get_and_update(), now);
+            let indexes = others.get_and_update();
+            if core.has_peer_reloaded(&indexes) {
+                self.end_backoffs(&mut core, &mut redirects, &mut rotation);
+            }
+            core.set_balancers(&sources.roster.get_and_update(), indexes, now);
             let files = sources.files.get_and_update();
             let addresses = sources.addresses.get_and_update();
             core.set_names(names::wanted(&pools, &files, &addresses, self.authority.is_public()), now);
@@ -308,8 +312,9 @@ impl Https {
                 changed = may_order.changed() => if changed.is_err() { return },
                 Ok(()) = sources.addresses.changed() => {}
                 Ok(()) = sources.dns.changed() => {
-                    let has_changed = self.dns_01.set_settings(sources.dns.get_and_update());
-                    core.retry_dns_01(has_changed, self.now());
+                    self.dns_01.set_settings(sources.dns.get_and_update());
+                    self.end_backoffs(&mut core, &mut redirects, &mut rotation);
+                    core.announce_reload();
                 }
                 Ok(()) = sources.records_added.changed() => {
                     core.restart_all_domain_checks(self.now());
@@ -318,6 +323,15 @@ impl Https {
                 () = sleep_until(due) => {}
             }
         }
+    }
+
+    /// Retries all that has failed, after a reload of this balancer or another one.
+    fn end_backoffs(&self, core: &mut Core, redirects: &mut Redirects, rotation: &mut Rotation) {
+        let now = self.now();
+        self.dns_01.end_backoffs();
+        core.end_backoffs(now);
+        redirects.recheck_now(now.instant);
+        rotation.retry_now(now.instant);
     }
 
     /// Spawns the task for `action`: a domain check, a certificate order, or a request for renewal information.
@@ -502,7 +516,7 @@ impl Https {
         let next = Managed { certificates, pending, everywhere, challenges: open, passed, thumbprint };
         self.managed.send_if_new(Arc::new(next));
 
-        let documents = exchange::documents(&chains, challenges, core.index());
+        let documents = exchange::documents(&chains, challenges, core.index(self.now()));
         self.documents.send_if_modified(|old| {
             let is_new = old.index != documents.index;
             if is_new {

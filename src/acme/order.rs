@@ -171,9 +171,8 @@ impl Session {
         unfinished: Option<String>,
     ) -> Result<Issued, OrderError> {
         if name.to_string().contains('_') {
-            let error = OrderError::new("CAs issue none for a name with an underscore")
-                .with_remedy("use another name, or add a wildcard in [[lb.certificate]]");
-            return Err(OrderError { retry_after: Some(UNSUPPORTED_RETRY_DELAY), ..error });
+            let error = OrderError::new("CAs issue none for a name with an underscore");
+            return Err(error.with_remedy("use another name, or add a wildcard in [[lb.certificate]]"));
         }
 
         let mut progress = Progress { order: unfinished, is_accepted: false, claim: None };

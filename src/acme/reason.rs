@@ -23,6 +23,16 @@ impl Reason {
         Self { remedy: Some(remedy.into().into()), ..self }
     }
 
+    /// Appends `step` to the suggested fix, as the thing to do after it. `None` changes nothing.
+    pub(super) fn with_next_step(self, step: Option<String>) -> Self {
+        let Some(step) = step else { return self };
+        let remedy = match &self.remedy {
+            Some(first) => format!("{first}. Then {step}"),
+            None => step,
+        };
+        self.with_remedy(remedy)
+    }
+
     /// Shows this reason and its suggested fix as the problem in a certificate's status report.
     pub(super) fn set_problem(&self, report: &mut CertificateReport) {
         report.set_problem(self.text.to_string(), self.remedy.clone().map(String::from));

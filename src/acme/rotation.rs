@@ -113,6 +113,13 @@ impl Rotation {
         }
     }
 
+    /// Makes each revocation that has failed due at once.
+    pub(super) fn retry_now(&mut self, now: Instant) {
+        for revocation in self.revocations.values_mut().filter(|revocation| revocation.error.is_some()) {
+            revocation.at = revocation.at.map(|_| now);
+        }
+    }
+
     /// Returns the earlier of two times: when the next certificate revocation is due, and when ACME orders stop waiting
     /// for a balancer with a different cluster key.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {

@@ -15,6 +15,7 @@
 //! This module does no I/O.
 
 mod name;
+mod retry;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use name::{Dates, Failure, Name, Task, hash, jitter_of};
+use retry::Retry;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::CertificateName;
 use scrimp_model::member::{MemberState, NodeId, Role, Roster};
@@ -82,7 +84,6 @@ const OUTAGE_BACKOFF: Backoff = Backoff::new(minutes(1), minutes(60));
 const PROVIDER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), minutes(5));
 
 /// Time after a failed order from which a change of the name's addresses allows a retry, even if the backoff is longer.
-/// Let's Encrypt allows five failures an hour.
 const RETRY_AFTER_CHANGE: Duration = minutes(20);
 
 /// Delay from a new certificate to the first request for its ACME renewal information (ARI).
@@ -127,8 +128,9 @@ pub(super) enum Action {
 /// The backoff while the CA is unavailable. It applies to all names.
 #[derive(Debug, Clone, Copy)]
 struct Outage {
+    /// The last backoff, from which the next one grows.
     delay: Duration,
-    retry_at: Instant,
+    retry: Retry,
 }
 
 /// Returns the entries of all other balancers' certificate indexes: one for each balancer and name that it knows.
@@ -156,8 +158,10 @@ pub(super) struct Core {
     /// The recent orders of all balancers that count against the CA's rate limit.
     quota: Quota,
     outage: Option<Outage>,
-    /// When the CA's time was last requested, and the backoff until the next request.
-    date_requested: Option<(Instant, Duration)>,
+    /// When the CA's time is requested again, and the backoff that ends then.
+    date_retry: Option<(Instant, Duration)>,
+    /// How often this balancer was reloaded.
+    reloads: u64,
 }
 
 impl Core {
@@ -182,22 +186,33 @@ impl Core {
         }
     }
 
-    /// Repeats at once the domain checks of the wildcards and the other names that need `[lb.dns]`, after a reload. If
-    /// `has_changed` says that the settings of `[lb.dns]` are new, the backoff of their failed orders is reset too.
-    pub(super) fn retry_dns_01(&mut self, has_changed: bool, now: Now) {
-        let needs_provider = |name: &CertificateName, state: &Name| {
-            name.wildcard_parent().is_some() || state.uses_dns_01() || state.provider_failure.is_some()
-        };
+    /// Counts a reload of this balancer. The other balancers see the count in its index, and end their backoffs too,
+    /// because one of them may order the name that the user wants to retry.
+    pub(super) fn announce_reload(&mut self) {
+        self.reloads += 1;
+    }
 
-        for (_, state) in self.names.iter_mut().filter(|(name, state)| needs_provider(name, state)) {
-            state.is_ready = false;
-            state.restart_checks(now);
+    /// Whether `others` shows a reload of another balancer since the last call of [`Core::set_balancers`].
+    pub(super) fn has_peer_reloaded(&self, others: &Others) -> bool {
+        others.iter().any(|(node, (_, new))| self.others.get(node).is_some_and(|(_, old)| old.reloads < new.reloads))
+    }
 
-            if let Some(failure) = &mut state.provider_failure {
-                failure.retries = 0;
-            }
-            if has_changed && let Some(failure) = &mut state.failure {
-                failure.retry_at = now.instant;
+    /// Ends each backoff after a reload, because the user may have fixed the cause of a failure. The orders still wait
+    /// for a `Retry-After`, and for the CA's limit on failed orders.
+    pub(super) fn end_backoffs(&mut self, now: Now) {
+        if let Some(outage) = &mut self.outage {
+            outage.retry.end_backoff();
+        }
+        if let Some((at, _)) = &mut self.date_retry {
+            *at = now.instant;
+        }
+
+        for (name, state) in &mut self.names {
+            state.end_backoffs(now);
+
+            // The reload may have changed `[lb.dns]`, so a new domain check must choose the challenge again.
+            if name.wildcard_parent().is_some() || state.uses_dns_01() {
+                state.is_ready = false;
             }
         }
     }
@@ -267,7 +282,7 @@ impl Core {
     }
 
     /// Builds this balancer's certificate index, which tells the other balancers the state of each name here.
-    pub(super) fn index(&self) -> Index {
+    pub(super) fn index(&self, now: Now) -> Index {
         let entry = |(name, state): (&CertificateName, &Name)| {
             let is_responsible = state.is_mine && state.backend.is_some();
             Entry {
@@ -276,12 +291,14 @@ impl Core {
                 challenge: None,
                 is_ordering: state.task == Some(Task::Order),
                 is_public: state.is_public(),
-                problem: if is_responsible { state.reason(name) } else { None },
+                problem: if is_responsible { state.reason(name, self.outage_retry(), now) } else { None },
+                attempts: state.attempts(),
             }
         };
 
         let answered = self.challenges_of_others().map(|(_, digest)| digest).take(CONFIRMED_MAX).collect();
-        Index { entries: self.names.iter().map(entry).collect(), no_https: self.no_https, key: None, answered }
+        let entries = self.names.iter().map(entry).collect();
+        Index { entries, no_https: self.no_https, key: None, answered, reloads: Some(self.reloads) }
     }
 
     /// Sets the names that need a certificate because a backend offers them. Certificates of other names stay in use
@@ -289,6 +306,7 @@ impl Core {
     pub(super) fn set_names(&mut self, mut offered: Names, now: Now) {
         for (name, state) in &mut self.names {
             state.backend = offered.remove(name);
+            state.failed_orders.expire(now);
         }
         self.names.retain(|_, state| state.is_needed(now));
 
@@ -298,9 +316,9 @@ impl Core {
             self.names.insert(name, Name::new(Some(backend), is_mine, now.instant));
         }
 
-        for entry in entries(&self.others).filter(|entry| entry.is_public) {
+        for entry in entries(&self.others) {
             if let Some(state) = self.names.get_mut(&entry.name) {
-                state.was_public = true;
+                state.merge(entry, now);
             }
         }
     }
@@ -402,7 +420,7 @@ impl Core {
         if now.is_from_ca {
             return None;
         }
-        self.date_requested.map(|(at, delay)| at + delay)
+        self.date_retry.map(|(at, _)| at)
     }
 
     /// Records the result of an ARI request. The renewal moves into the suggested window, but at the latest to the
@@ -410,11 +428,11 @@ impl Core {
     pub(super) fn record_renewal_info(&mut self, name: &CertificateName, window: Option<Window>, now: Now) {
         // An ARI request also fetches the CA's current time. If that time is still unknown, increase the backoff until
         // the next attempt to fetch it.
-        let date_delay = match self.date_requested {
+        let date_delay = match self.date_retry {
             Some((_, last_delay)) if !now.is_from_ca => DATE_BACKOFF.after(last_delay),
             _ => DATE_BACKOFF.initial,
         };
-        self.date_requested = Some((now.instant, date_delay));
+        self.date_retry = Some((now.instant + date_delay, date_delay));
 
         let Some(state) = self.names.get_mut(name) else { return };
         state.task = None;
@@ -547,7 +565,7 @@ impl Core {
 
     /// Records the result of a domain check, and schedules the next one.
     pub(super) fn record_domain_check(&mut self, name: &CertificateName, finding: DomainCheck, now: Now) {
-        let outage = self.outage.filter(|outage| now.instant < outage.retry_at);
+        let outage = self.outage.filter(|outage| now.instant < outage.retry.at());
         let Some(state) = self.names.get_mut(name) else { return };
 
         let backoff_max =
@@ -555,7 +573,7 @@ impl Core {
         state.check_at = match outage {
             // The name points to this cluster, but the CA is unavailable, so no order can follow. Delay the next check
             // until the CA is tried again.
-            Some(outage) if finding.is_ready() => outage.retry_at,
+            Some(outage) if finding.is_ready() => outage.retry.at(),
             _ => now.instant + Backoff::new(BACKOFF_INITIAL, backoff_max).delay(state.checks),
         };
         state.checks += 1;
@@ -567,10 +585,13 @@ impl Core {
             state.failure.take_if(|failure| failure.manual_step.is_some());
         }
 
-        let may_retry = state.failure.as_ref().is_none_or(|failure| {
-            let has_changed = failure.addresses != finding.addresses();
-            now.instant >= failure.retry_at || has_changed && now.instant >= failure.at + RETRY_AFTER_CHANGE
-        });
+        // Check again when the wait for the next order ends, so that the order starts at the time in the status.
+        let retry_at = state.retry_at(&finding, now);
+        let may_retry = retry_at <= now.instant;
+        if !may_retry && outage.is_none() {
+            state.check_at = state.check_at.min(retry_at);
+        }
+
         let is_early = finding.has_unreachable() && now.instant < state.since + PORT_WAIT;
         let is_wanted = !is_early && state.until_renewal(now).is_none_or(|wait| wait.is_zero());
         state.is_ready = is_wanted && finding.is_ready() && may_retry && outage.is_none() && state.backend.is_some();
@@ -624,19 +645,18 @@ impl Core {
         // Two kinds of failure do not increase the name's backoff. An outage of the CA is not the name's fault. And
         // after a missing TXT record, the next order waits anyway until that record appears in the DNS.
         let lacks_record = matches!(error.manual_step, Some(ManualStep::AddRecord(_)));
-        let mut delay = Duration::ZERO;
+        let mut backoff = Duration::ZERO;
         if !error.is_outage && !lacks_record {
-            let backoff = RETRIES[count.min(RETRIES.len() - 1)].min(state.backoff_max(now));
-            delay = backoff.max(error.retry_after.unwrap_or_default());
+            backoff = RETRIES[count.min(RETRIES.len() - 1)].min(state.backoff_max(now));
             count += 1;
+            state.failed_orders.add(now);
         }
 
         state.task = None;
         state.provider_failure = None;
         state.failure = Some(Failure {
             count,
-            at: now.instant,
-            retry_at: now.instant + delay,
+            retry: Retry::new(backoff, error.retry_after, now),
             addresses: state.finding.as_ref().map(DomainCheck::addresses).unwrap_or_default(),
             reason: error.reason,
             unfinished: error.unfinished,
@@ -648,15 +668,19 @@ impl Core {
     fn note_outage(&mut self, error: &OrderError, now: Now) {
         if !error.is_outage {
             self.outage = None;
-        } else if self.outage.is_none_or(|outage| now.instant >= outage.retry_at) {
+        } else if self.outage.is_none_or(|outage| now.instant >= outage.retry.at()) {
             let delay = self.outage.map_or(OUTAGE_BACKOFF.initial, |outage| OUTAGE_BACKOFF.after(outage.delay));
-            let retry_at = now.instant + delay.max(error.retry_after.unwrap_or_default());
-            self.outage = Some(Outage { delay, retry_at });
+            self.outage = Some(Outage { delay, retry: Retry::new(delay, error.retry_after, now) });
 
             for state in self.names.values_mut() {
                 state.is_ready = false;
             }
         }
+    }
+
+    /// Returns the wait for all names after the CA was unavailable, or `None` if it has responded since.
+    fn outage_retry(&self) -> Option<Retry> {
+        self.outage.map(|outage| outage.retry)
     }
 
     /// Returns the names that a backend offers and that have no certificate yet. Names without a public address are
@@ -702,8 +726,10 @@ impl Core {
             state.backend.is_some() || is_valid && name.address().is_none()
         };
 
-        let names = self.names.iter().filter(is_known);
-        names.map(|(name, state)| state.report(name, peer_problems.get(name).copied(), &why_unwanted, now)).collect()
+        let report = |(name, state): (&CertificateName, &Name)| {
+            state.report(name, peer_problems.get(name).copied(), self.outage_retry(), &why_unwanted, now)
+        };
+        self.names.iter().filter(is_known).map(report).collect()
     }
 }
 

@@ -211,7 +211,7 @@ impl World {
             return;
         }
 
-        let offer = documents(&one.inbox.chains.get(), &Challenges::new(), one.core.index());
+        let offer = documents(&one.inbox.chains.get(), &Challenges::new(), one.core.index(one.now(now)));
         self.has_changed |= offer.index != one.offer.index;
         one.offer = offer;
     }

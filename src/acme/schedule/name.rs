@@ -10,9 +10,14 @@ use aws_lc_rs::digest::{SHA256, digest};
 use scrimp_model::certificate::CertificateName;
 use scrimp_report::{CertificateReport, CertificateState};
 
-use super::{ARI_FIRST_DELAY, CLOCK_INTERVAL, PROVIDER_BACKOFF, RETRY_AFTER_EXPIRY, RETRY_OFTEN, TURN, minutes};
+use super::retry::{FailedOrders, Retry, advice};
+use super::{
+    ARI_FIRST_DELAY, CLOCK_INTERVAL, PROVIDER_BACKOFF, RETRY_AFTER_CHANGE, RETRY_AFTER_EXPIRY, RETRY_OFTEN, TURN,
+    minutes,
+};
 use crate::chains::Fit;
 use crate::clock::Now;
+use crate::exchange::{Attempts, Entry};
 use crate::finding::{DomainCheck, History};
 use crate::order::{ManualStep, OrderError};
 use crate::quota::Claimant;
@@ -52,7 +57,7 @@ pub(super) struct Name {
     /// How many balancers have already tried to get the certificate, without success. It determines which balancer
     /// tries next.
     pub(super) turn: u64,
-    /// When this balancer first learned that this domain name needs a certificate.
+    /// When the first balancer learned that this domain name needs a certificate.
     pub(super) since: Instant,
     pub(super) task: Option<Task>,
     /// The dates of the name's current certificate. `None` if it has none.
@@ -79,6 +84,7 @@ pub(super) struct Name {
     /// Whether the name has passed its domain check and waits to be ordered.
     pub(super) is_ready: bool,
     pub(super) failure: Option<Failure>,
+    pub(super) failed_orders: FailedOrders,
     /// The DNS provider's failure in the last domain check or order.
     pub(super) provider_failure: Option<ProviderFailure>,
 }
@@ -95,8 +101,7 @@ pub(super) struct Dates {
 #[derive(Debug)]
 pub(super) struct Failure {
     pub(super) count: usize,
-    pub(super) at: Instant,
-    pub(super) retry_at: Instant,
+    pub(super) retry: Retry,
     /// The IP addresses to which the domain resolved when its certificate order failed.
     pub(super) addresses: Vec<IpAddr>,
     pub(super) reason: Reason,
@@ -110,9 +115,17 @@ pub(super) struct Failure {
 pub(super) struct ProviderFailure {
     /// Number of earlier failures in a row.
     pub(super) retries: u32,
+    pub(super) retry: Retry,
     pub(super) reason: Reason,
     /// The URL of the order, if it may still lead to a certificate.
     pub(super) unfinished: Option<String>,
+}
+
+impl ProviderFailure {
+    /// Returns the reason of the failure, with the time of the next attempt.
+    fn explain(&self, now: Now) -> Reason {
+        self.reason.clone().with_next_step(advice(&[self.retry], None, "the DNS provider", now))
+    }
 }
 
 pub(super) fn hash(name: &CertificateName, salt: u64) -> u64 {
@@ -161,6 +174,7 @@ impl Name {
             failing_since: None,
             is_ready: false,
             failure: None,
+            failed_orders: FailedOrders::default(),
             provider_failure: None,
         }
     }
@@ -169,7 +183,8 @@ impl Name {
     /// or a retry backoff is running. Keeping the backoff stops a flapping backend from causing a certificate order
     /// each time it returns.
     pub(super) fn is_needed(&self, now: Now) -> bool {
-        let must_wait = self.failure.as_ref().is_some_and(|failure| now.instant < failure.retry_at)
+        let must_wait = self.failure.as_ref().is_some_and(|failure| now.instant < failure.retry.at())
+            || !self.failed_orders.is_empty()
             || self.provider_failure.is_some() && now.instant < self.check_at;
         self.backend.is_some() || self.task.is_some() || self.held.is_some() || must_wait
     }
@@ -177,7 +192,65 @@ impl Name {
     /// Resets the backoff of the domain checks, so that the next one is due at once.
     pub(super) fn restart_checks(&mut self, now: Now) {
         self.checks = 0;
-        self.check_at = now.instant;
+        self.check_now(now);
+    }
+
+    /// Makes the next domain check due at once, or when the DNS provider's `Retry-After` ends.
+    fn check_now(&mut self, now: Now) {
+        let earliest = self.provider_failure.as_ref().map_or(now.instant, |failure| failure.retry.earliest());
+        self.check_at = earliest.max(now.instant);
+    }
+
+    /// Ends the backoff of the domain checks, of a failed order and of the DNS provider.
+    pub(super) fn end_backoffs(&mut self, now: Now) {
+        if let Some(failure) = &mut self.failure {
+            failure.retry.end_backoff();
+        }
+        if let Some(failure) = &mut self.provider_failure {
+            failure.retries = 0;
+            failure.retry.end_backoff();
+        }
+        self.check_now(now);
+    }
+
+    /// Returns the attempts that the other balancers must know, or `None` if there were none.
+    pub(super) fn attempts(&self) -> Option<Attempts> {
+        let turn = if self.held.is_none() { self.turn } else { 0 };
+        let attempts = Attempts { failed_orders: self.failed_orders.times(), turn };
+        (attempts != Attempts::default()).then_some(attempts)
+    }
+
+    /// Takes over what another balancer has published about this name.
+    pub(super) fn merge(&mut self, entry: &Entry, now: Now) {
+        self.was_public |= entry.is_public;
+        let Some(attempts) = &entry.attempts else { return };
+
+        self.failed_orders.merge(&attempts.failed_orders, now);
+        if self.failed_orders.blocked_until(now).is_some() {
+            self.is_ready = false;
+        }
+
+        // A balancer that has started later catches up with the turn of the others. Otherwise each could wait for
+        // another one to order the name, and a reload would cause no attempt.
+        let is_behind = self.held.is_none() && self.turn(now) < attempts.turn;
+        if is_behind {
+            let elapsed = Duration::from_secs(TURN.as_secs().saturating_mul(attempts.turn));
+            self.since = now.instant.checked_sub(elapsed).unwrap_or(self.since);
+        }
+    }
+
+    /// Returns from when the earlier failures allow another order. `finding` is the latest domain check: new addresses
+    /// shorten the backoff.
+    pub(super) fn retry_at(&self, finding: &DomainCheck, now: Now) -> Instant {
+        let blocked_until = self.failed_orders.blocked_until(now).unwrap_or(now.clock);
+        let allowed_at = now.instant + blocked_until.duration_since(now.clock).unwrap_or_default();
+        let Some(Failure { retry, addresses, .. }) = &self.failure else { return allowed_at };
+
+        let mut due = retry.at();
+        if *addresses != finding.addresses() {
+            due = due.min(retry.failed_at.instant + RETRY_AFTER_CHANGE);
+        }
+        due.max(retry.earliest()).max(allowed_at)
     }
 
     /// Records a new certificate, and forgets the checks and failures that came before it.
@@ -198,12 +271,12 @@ impl Name {
     pub(super) fn provider_failed(&mut self, error: OrderError, now: Now) {
         let last = self.provider_failure.take();
         let retries = last.as_ref().map_or(0, |last| last.retries.saturating_add(1));
-        let delay = PROVIDER_BACKOFF.delay(retries).max(error.retry_after.unwrap_or_default());
+        let retry = Retry::new(PROVIDER_BACKOFF.delay(retries), error.retry_after, now);
         let unfinished = error.unfinished.or_else(|| last?.unfinished);
 
-        self.provider_failure = Some(ProviderFailure { retries, reason: error.reason, unfinished });
+        self.provider_failure = Some(ProviderFailure { retries, retry, reason: error.reason, unfinished });
         self.task = None;
-        self.check_at = now.instant + delay;
+        self.check_at = retry.at();
     }
 
     /// Returns how many balancers have had their turn to order this domain's certificate. Balancers take turns because
@@ -326,13 +399,25 @@ impl Name {
         self.finding.as_ref().is_some_and(DomainCheck::is_public)
     }
 
-    /// Returns the reason why the certificate is missing or could not be renewed.
-    pub(super) fn reason(&self, name: &CertificateName) -> Option<Reason> {
+    /// Returns the reason why the certificate is missing or could not be renewed, with the time of the next attempt.
+    /// `outage` is the wait for all names after the CA was unavailable.
+    pub(super) fn reason(&self, name: &CertificateName, outage: Option<Retry>, now: Now) -> Option<Reason> {
         if let Some(failure) = &self.provider_failure {
-            return Some(failure.reason.clone());
+            return Some(failure.explain(now));
         }
-        if let Some(failure) = &self.failure {
-            return Some(failure.reason.clone());
+
+        let blocked_until = self.failed_orders.blocked_until(now);
+        match &self.failure {
+            Some(failure) if failure.manual_step.is_some() => return Some(failure.reason.clone()),
+            Some(failure) => {
+                let retries: Vec<Retry> = outage.into_iter().chain([failure.retry]).collect();
+                return Some(failure.reason.clone().with_next_step(advice(&retries, blocked_until, "the CA", now)));
+            }
+            None if blocked_until.is_some() => {
+                let reason = Reason::new("five orders have failed within an hour");
+                return Some(reason.with_next_step(advice(&[], blocked_until, "the CA", now)));
+            }
+            None => {}
         }
 
         let finding = self.finding.as_ref()?;
@@ -341,28 +426,33 @@ impl Name {
     }
 
     /// Describes the certificate of `name`. `peer_problem` is the problem that another balancer has with ordering it.
+    /// `outage` is the wait for all names after the CA was unavailable.
     pub(super) fn report(
         &self,
         name: &CertificateName,
         peer_problem: Option<&Reason>,
+        outage: Option<Retry>,
         why_unwanted: impl Fn(&CertificateName) -> &'static str,
         now: Now,
     ) -> CertificateReport {
         let reason = match peer_problem {
             Some(reason) if !self.is_mine => Some(reason.clone()),
-            _ => self.reason(name),
+            _ => self.reason(name, outage, now),
         };
         let expires = self.held.map(|held| held.not_after.into());
         let mut report = CertificateReport { names: vec![name.to_string()], expires, ..CertificateReport::default() };
 
         match self.held {
             None => {
-                let reason = reason.map_or_else(|| "it is being ordered".to_owned(), |reason| reason.to_string());
-                report.state = CertificateState::Waiting { reason };
+                let text = reason.as_ref().map_or_else(|| "it is being ordered".to_owned(), Reason::to_string);
+                report.state = CertificateState::Waiting { reason: text };
+
+                // Prefer the reason of the balancer that orders the name now: it has the time of the next attempt.
                 if self.has_failed()
-                    && let Some(own) = self.reason(name)
+                    && self.reason(name, outage, now).is_some()
+                    && let Some(reason) = reason
                 {
-                    own.set_cause_of(&format!("{name} has no certificate"), &mut report);
+                    reason.set_cause_of(&format!("{name} has no certificate"), &mut report);
                 }
             }
             // No backend offers the name any more, so its certificate may expire.
@@ -431,7 +521,7 @@ impl Name {
             // balancers have stopped probing it, so their result is outdated.
             let finding = self.finding.as_ref().filter(|last| last.has_unreachable());
             if let Some(failure) = &self.provider_failure {
-                failure.reason.set_cause_of(&format!("{subject} cannot be renewed"), report);
+                failure.explain(now).set_cause_of(&format!("{subject} cannot be renewed"), report);
             } else if let Some(reason) = finding.and_then(|last| last.problem(name)) {
                 reason.set_problem(report);
             }

@@ -91,6 +91,28 @@ impl World {
         }
     }
 
+    /// Returns the suggested fix for the first name.
+    fn remedy(&self) -> String {
+        self.report()[0].remedy.clone().unwrap_or_default()
+    }
+
+    /// Reloads the balancer, and runs everything that is then due.
+    fn reload(&mut self) {
+        self.core.end_backoffs(self.now);
+        self.core.announce_reload();
+        self.run(Duration::ZERO);
+    }
+
+    /// Receives the index of the only other balancer, as the main loop does.
+    fn hear(&mut self, ids: [u64; 2], index: Index) {
+        let others = Arc::new(Others::from([(NodeId(ids[1]), ([0; 16], index.into()))]));
+        if self.core.has_peer_reloaded(&others) {
+            self.core.end_backoffs(self.now);
+        }
+        self.core.set_balancers(&roster(&ids), others, self.now);
+        self.core.set_names(offers(&["shop.de"]), self.now);
+    }
+
     fn pass(&mut self, time: Duration) {
         self.now.instant += time;
         self.now.clock += time;
@@ -196,7 +218,7 @@ fn wrong_dns_is_reported_only_3_s_after_a_start_or_a_new_key() {
         world.points_here = false;
         for (seconds, is_reported) in [(0, false), (3, false), (1, true)] {
             world.run(Duration::from_secs(seconds));
-            let shown = format!("{:?} {:?}", world.report(), world.core.index());
+            let shown = format!("{:?} {:?}", world.report(), world.core.index(world.now));
             assert_eq!(shown.contains("change the DNS"), is_reported, "{shown}");
         }
     };
@@ -244,7 +266,7 @@ fn authority_is_asked_daily_whether_it_can_check_wildcards() {
     assert!(world.report()[0].state.why_missing().unwrap().contains("[lb.dns] with a token"));
 
     world.has_zone = true;
-    world.core.retry_dns_01(false, world.now);
+    world.core.end_backoffs(world.now);
     world.run(Duration::ZERO);
     assert_eq!(world.certificates.len(), 1, "a token for the zone works at once");
 }
@@ -325,7 +347,8 @@ fn failure_of_the_provider_is_a_problem_and_has_its_own_backoff() {
     world.run(minutes(30));
     assert_eq!(world.orders.len(), 13, "after 2 s, 4 s and so on, then every 5 min");
     assert_eq!(problem(&world).unwrap(), "*.shop.de has no certificate: it is read-only");
-    assert_eq!(world.report()[0].state, CertificateState::Failed { reason: "it is read-only".to_owned() });
+    assert!(matches!(world.report()[0].state, CertificateState::Failed { .. }));
+    assert_eq!(world.remedy(), "run `scrimp reload`, or wait for the next attempt at 2024-10-04T00:33:30Z");
 
     world.provider_error = Some(error(Some(minutes(60))));
     world.run(minutes(60));
@@ -333,8 +356,14 @@ fn failure_of_the_provider_is_a_problem_and_has_its_own_backoff() {
     assert_eq!(world.core.unfinished(&wildcard).unwrap(), "url", "the CA gets no second order");
 
     world.provider_error = None;
-    world.core.retry_dns_01(false, world.now);
-    world.run(Duration::ZERO);
+    world.reload();
+    assert_eq!(world.orders.len(), 14, "a reload does not end Retry-After");
+    assert!(world.remedy().ends_with("the DNS provider's limit forbids an earlier one"), "{}", world.remedy());
+
+    world.provider_error = Some(error(None));
+    world.run(minutes(30));
+    world.provider_error = None;
+    world.reload();
     assert_eq!((world.issued, problem(&world)), (1, None));
 
     world.provider_error = Some(error(None));
@@ -344,15 +373,141 @@ fn failure_of_the_provider_is_a_problem_and_has_its_own_backoff() {
 }
 
 #[test]
-fn only_a_changed_provider_ends_the_backoff_of_a_refused_wildcard() {
-    let mut world = World::new(&offers(&["*.shop.de"]));
-    world.has_zone = true;
-    world.is_authority_up = false;
+fn reload_ends_the_backoff_of_orders_and_of_an_outage() {
+    for (is_outage, next) in [(false, "01:51:00Z"), (true, "00:31:00Z")] {
+        let mut world = World::new(&offers(&["shop.de"]));
+        world.is_authority_up = false;
+        world.is_outage = is_outage;
+        world.run(minutes(20));
+        let report = world.report();
+        assert_eq!(world.remedy(), format!("run `scrimp reload`, or wait for the next attempt at 2024-10-04T{next}"));
 
-    for (has_changed, orders) in [(false, 1), (false, 1), (true, 2)] {
-        world.core.retry_dns_01(has_changed, world.now);
-        world.run(Duration::from_secs(1));
-        assert_eq!(world.orders.len(), orders);
+        world.is_authority_up = true;
+        world.run(minutes(5));
+        assert_eq!(world.report(), report, "the status does not change during the wait");
+
+        world.reload();
+        assert_eq!(world.issued, 1);
+    }
+}
+
+#[test]
+fn reload_repeats_a_failed_domain_check() {
+    let mut world = World::new(&offers(&["shop.de"]));
+    world.points_here = false;
+    world.run(minutes(20));
+
+    world.points_here = true;
+    world.reload();
+    assert_eq!(world.issued, 1);
+}
+
+#[test]
+fn reload_and_new_address_do_not_end_retry_after() {
+    for is_outage in [false, true] {
+        let mut world = World::new(&offers(&["shop.de"]));
+        let error = OrderError { retry_after: Some(minutes(50)), is_outage, ..OrderError::new("too many") };
+        world.core.failed(&name("shop.de"), error, world.now);
+
+        for part in 0..49 {
+            world.address = [203, 0, 113, part].into();
+            world.run(minutes(1));
+            world.reload();
+        }
+        assert_eq!(world.orders, []);
+        let expected = "wait for the next attempt at 2024-10-04T00:50:00Z: the CA's limit forbids an earlier one";
+        assert_eq!(world.remedy(), expected);
+
+        world.run(minutes(1));
+        assert_eq!(world.issued, 1);
+    }
+}
+
+#[test]
+fn status_says_when_the_limit_allows_a_reload() {
+    let mut world = World::new(&offers(&["shop.de"]));
+    world.is_authority_up = false;
+    (0..5).for_each(|_| world.reload());
+    let expected = "run `scrimp reload` for an attempt at 2024-10-04T01:00:00Z, when the CA's limit ends, \
+                    or wait until 2024-10-05T00:00:00Z";
+    assert_eq!(world.remedy(), expected);
+
+    world.is_authority_up = true;
+    world.reload();
+    world.run(minutes(59));
+    assert_eq!(world.issued, 0);
+    world.run(minutes(1));
+    assert_eq!(world.issued, 1);
+}
+
+/// Two balancers whose orders for `shop.de` fail.
+struct Pair([World; 2]);
+
+impl Pair {
+    fn new() -> Self {
+        let mut pair = Self([(); 2].map(|()| World::new(&offers(&["shop.de"]))));
+        pair.0[1].now = pair.0[0].now;
+
+        for at in 0..2 {
+            pair.0[at].is_authority_up = false;
+            pair.0[at].core = Core::default();
+        }
+        pair.run(Duration::from_secs(1));
+        pair
+    }
+
+    /// Lets each balancer read the index of the other and do what is due, and then advances the clocks by `time`.
+    fn run(&mut self, time: Duration) {
+        for (at, ids) in [(0, [1, 2]), (1, [2, 1])] {
+            let other = &self.0[1 - at];
+            let index = other.core.index(other.now);
+            self.0[at].hear(ids, index);
+            self.0[at].core.set_may_order(true);
+            self.0[at].run(Duration::ZERO);
+        }
+        self.0.iter_mut().for_each(|world| world.pass(time));
+    }
+
+    /// Returns the times of the orders of both balancers, sorted.
+    fn orders(&self) -> Vec<Instant> {
+        let mut times: Vec<Instant> = self.0.iter().flat_map(|world| &world.orders).map(|(at, _)| *at).collect();
+        times.sort_unstable();
+        times
+    }
+}
+
+#[test]
+fn reloads_and_restarts_of_two_balancers_cause_five_failures_an_hour() {
+    let mut pair = Pair::new();
+    for step in 1..6 * 360 {
+        // Reload a balancer every 20 s, and restart one every 25 min.
+        if step % 2 == 0 {
+            pair.0[step / 2 % 2].reload();
+        } else if step % 150 == 1 {
+            pair.0[step / 150 % 2].core = Core::default();
+        }
+        pair.run(Duration::from_secs(10));
+    }
+
+    let orders = pair.orders();
+    assert_eq!(orders.len(), 30, "five in each of six hours");
+    assert!(orders.windows(6).all(|six| six[5] - six[0] >= minutes(60)));
+}
+
+#[test]
+fn reload_of_either_balancer_causes_one_order() {
+    for (restarted, reloaded) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
+        let mut pair = Pair::new();
+        (0..50).for_each(|_| pair.run(minutes(1)));
+        pair.0[restarted].core = Core::default();
+
+        // By its own uptime, the restarted balancer is still in the first turn, and the other is in the second.
+        (0..45).for_each(|_| pair.run(minutes(1)));
+        let before = pair.orders().len();
+
+        pair.0[reloaded].reload();
+        (0..2).for_each(|_| pair.run(Duration::from_secs(1)));
+        assert_eq!(pair.orders().len(), before + 1, "restarted {restarted}, reloaded {reloaded}");
     }
 }
 
@@ -538,7 +693,8 @@ fn only_so_many_orders_run_at_once() {
 /// Returns what the other balancers have announced about their certificates: balancer 2 lists the certificate `name`,
 /// which it does not have yet. `is_ordering` says whether it is ordering it.
 fn says(name: CertificateName, is_ordering: bool) -> Arc<Others> {
-    let entry = Entry { name, certificate: None, challenge: None, is_ordering, is_public: true, problem: None };
+    let entry =
+        Entry { name, certificate: None, challenge: None, is_ordering, is_public: true, problem: None, attempts: None };
     let index = Index { entries: vec![entry], ..Index::default() };
     Arc::new(Others::from([(NodeId(2), ([u8::from(is_ordering); 16], index.into()))]))
 }
@@ -551,7 +707,7 @@ fn index_confirms_the_challenges_of_other_balancers() {
         let index = Index { entries: vec![entry], ..Index::default() };
         let others = Others::from([(NodeId(2), ([0; 16], index.into()))]);
         world.core.set_balancers(&roster(&[1, 2]), Arc::new(others), world.now);
-        is_confirmed_by_all(&Others::from([(NodeId(1), ([0; 16], world.core.index().into()))]), &[7; 32])
+        is_confirmed_by_all(&Others::from([(NodeId(1), ([0; 16], world.core.index(world.now).into()))]), &[7; 32])
     };
 
     assert_eq!([None, Some([8; 32]), Some([7; 32])].map(is_confirmed), [false, false, true]);

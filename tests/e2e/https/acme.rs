@@ -447,6 +447,91 @@ fn wait_reason(lb: &Node, sentence: &str) {
     });
 }
 
+/// Two balancers behind a firewall that blocks the CA's requests to port 80. The balancers' own requests to
+/// `shop.test` go to another address, and do not cross it.
+struct Firewalled {
+    /// The balancer that orders the certificate.
+    owner: Node,
+    other: Node,
+    _backend: Node,
+    _origin: Origin,
+    pebble: Pebble,
+    _cluster: Cluster,
+}
+
+impl Firewalled {
+    /// Starts the cluster, and waits until its first order has failed.
+    fn start() -> Self {
+        const PUBLIC: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 2);
+
+        let (cluster, pebble) = cluster(&[], &[]);
+        write_hosts(&["shop.test"], &["127.0.1.1"]);
+        pebble.resolve("shop.test", &[PUBLIC]);
+        nft("add table ip firewall");
+        nft("add chain ip firewall input { type filter hook input priority 0; }");
+        nft(&format!("add rule ip firewall input ip daddr {PUBLIC} tcp dport 80 reject with tcp reset"));
+
+        let mut balancers = [1, 2].map(|host| {
+            let config = format!("[lb]\nbind = [\"127.0.1.{host}\"]\n{}", settings(&pebble));
+            cluster.start("lb", &format!("lb-{host}"), &config, &[])
+        });
+        balancers.iter().for_each(|lb| lb.wait_alive(&["lb-1", "lb-2"]));
+        let origin = Origin::http_line("origin");
+        let backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
+
+        balancers.iter().for_each(|lb| wait_reason(lb, "run `scrimp reload`, or wait for the next attempt at 20"));
+        balancers.sort_by_cached_key(failed_orders);
+        let [other, owner] = balancers;
+        Self { owner, other, _backend: backend, _origin: origin, pebble, _cluster: cluster }
+    }
+}
+
+fn nft(command: &str) {
+    let status = support::require::command("nft").arg(command).status().unwrap();
+    assert!(status.success(), "nft {command}");
+}
+
+fn failed_orders(lb: &Node) -> usize {
+    lb.log().matches("shop.test gets no certificate now").count()
+}
+
+#[test]
+#[ignore = "needs pebble and nftables"]
+fn reload_gets_the_certificate_after_the_firewall_is_opened() {
+    let site = Firewalled::start();
+    site.owner.expect("reload", 0, &[]);
+    eventually("the second order fails", || failed_orders(&site.owner) >= 2);
+    site.owner.wait_problem(&["shop.test has no certificate: the CA says", "run `scrimp reload`"]);
+
+    // The backoff is now 10 min. Reload the balancer that does not order the name.
+    nft("delete table ip firewall");
+    let start = Instant::now();
+    site.other.expect("reload", 0, &[]);
+    wait_held(&site.other, 1);
+    promise::time("from the reload to the certificate", start.elapsed(), Duration::from_secs(10));
+}
+
+#[test]
+#[ignore = "needs pebble and nftables"]
+fn loop_of_reloads_causes_five_failed_orders() {
+    let site = Firewalled::start();
+    let reload_both = || [&site.owner, &site.other].iter().for_each(|lb| lb.expect("reload", 0, &[]));
+
+    let is_limited = || {
+        reload_both();
+        site.owner.problems().contains("the CA's limit forbids an earlier one").then_some(())
+    };
+    poll_slowly(limit(1), "the limit is reached", || site.owner.log(), is_limited);
+    (0..10).for_each(|_| reload_both());
+
+    // The other balancer takes the name over, and must count the failures of the first.
+    let Firewalled { mut owner, other, .. } = site;
+    owner.end();
+    wait_reason(&other, "five orders have failed within an hour");
+    (0..10).for_each(|_| other.expect("reload", 0, &[]));
+    assert_eq!(site.pebble.log().matches("Added order").count(), 5);
+}
+
 /// Forwards connections until the test program exits.
 fn forward(from: SocketAddr, to: SocketAddr) {
     let listener = TcpListener::bind(from).unwrap();
