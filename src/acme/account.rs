@@ -16,11 +16,11 @@ use http::{Request, StatusCode};
 use instant_acme::{Account, BodyWrapper, Error, HttpClient as _, Key};
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use scrimp_model::certificate::ManagedCertificate;
-use scrimp_report::Remark;
 use serde_json::{Value, json};
 
 use super::client::{Client, refused};
 use super::keys::{Keys, jwk};
+use super::order::OrderError;
 
 /// Maximum number of attempts for a request whose nonce the CA rejects.
 const NONCES_MAX: usize = 9;
@@ -83,12 +83,16 @@ pub(super) async fn open(
 
 /// Revokes a certificate (RFC 8555, 7.6). The request is signed with the certificate's own key, so it works even if an
 /// attacker has taken over the account. Succeeds if the certificate is already revoked.
-pub(super) async fn revoke(client: Client, directory: &str, certificate: &ManagedCertificate) -> Result<(), String> {
+pub(super) async fn revoke(
+    client: Client,
+    directory: &str,
+    certificate: &ManagedCertificate,
+) -> Result<(), OrderError> {
     /// The reason code `keyCompromise` (RFC 5280, 5.3.1). Browsers distribute such revocations first.
     const KEY_COMPROMISE: u8 = 1;
 
-    let urls = client.get(directory).await.ok_or("cannot read the directory of the CA")?;
-    let leaf = certificate.chain.first().ok_or("its chain is empty")?;
+    let urls = client.get(directory).await.ok_or_else(|| OrderError::new("cannot read the directory of the CA"))?;
+    let leaf = certificate.chain.first().ok_or_else(|| OrderError::new("its chain is empty"))?;
     let payload = json!({ "certificate": BASE64_URL_SAFE_NO_PAD.encode(leaf), "reason": KEY_COMPROMISE });
 
     let api = AccountApi { client, urls };
@@ -97,9 +101,8 @@ pub(super) async fn revoke(client: Client, directory: &str, certificate: &Manage
 
     match refused(&error) {
         Some(refused) if refused.kind == "alreadyRevoked" => Ok(()),
-        // `Remark` truncates and sanitizes the CA's message, which may be long or contain control characters.
-        Some(refused) => Err(Remark::from(refused.to_string()).to_string()),
-        None => Err(format!("the CA does not respond: {error}")),
+        Some(_) => Err(OrderError::of_request(&error)),
+        None => Err(OrderError::new(format!("the CA does not respond: {error}"))),
     }
 }
 

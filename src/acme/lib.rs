@@ -138,7 +138,7 @@ enum Done {
     Ordered(CertificateName, Result<Issued, OrderError>),
     RenewalInfo(CertificateName, Option<Window>),
     TlsChecked(CertificateName, TlsCheck),
-    Revoked(CertificateName, DocumentDigest, Result<(), String>),
+    Revoked(CertificateName, DocumentDigest, Result<(), OrderError>),
 }
 
 impl Https {
@@ -451,10 +451,10 @@ impl Https {
                         info!("the certificate of {name} from the old cluster key is revoked");
                         self.chains.send_modify(|chains| Arc::make_mut(chains).set_revoked(digest));
                     }
-                    Err(error) => warn!("cannot revoke the old certificate of {name}: {error}"),
+                    Err(error) => warn!("cannot revoke the old certificate of {name}: {}", error.for_log()),
                 }
 
-                rotation.finish(digest, result.err(), now.instant);
+                rotation.finish(digest, result.err().map(|error| error.reason.to_string()), now.instant);
             }
             Done::DomainChecked(name, Ok(finding)) => core.record_domain_check(&name, finding, now),
             Done::DomainChecked(name, Err(error)) => core.failed(&name, error, now),
@@ -466,7 +466,7 @@ impl Https {
             }
             Done::Ordered(name, Err(error)) => {
                 self.counters.failed.inc();
-                warn!("{name} gets no certificate now: {}", error.reason);
+                warn!("{name} gets no certificate now: {}", error.for_log());
                 core.failed(&name, error, now);
             }
         }

@@ -24,7 +24,7 @@ use super::keys::Keys;
 use crate::dns_01::{Claim, Dns01, Provider};
 use crate::dns_record::Record;
 use crate::domain_check::has_record;
-use crate::reason::Reason;
+use crate::reason::{CaMessage, Reason};
 
 /// Timeout for an order. Validations can take half a minute, and some CAs issue slowly.
 pub(super) const ORDER_TIMEOUT: Duration = Duration::from_secs(300);
@@ -63,6 +63,8 @@ pub(super) type Window = (SystemTime, SystemTime);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct OrderError {
     pub(super) reason: Reason,
+    /// The CA's own message, which `reason` may have shortened.
+    pub(super) ca_message: Option<Box<CaMessage>>,
     /// The minimum delay before a retry, usually the CA's `Retry-After`.
     pub(super) retry_after: Option<Duration>,
     /// Whether the CA is unavailable, so that other orders would fail too.
@@ -104,6 +106,29 @@ impl OrderError {
     /// Adds a hint that tells the user how to fix the error.
     pub(super) fn with_remedy(self, remedy: impl Into<String>) -> Self {
         Self { reason: self.reason.with_remedy(remedy), ..self }
+    }
+
+    /// Returns the error for a refusal that the CA has explained with `message`.
+    pub(super) fn of_ca(message: String) -> Self {
+        let message = CaMessage(message);
+        Self { reason: message.to_reason(), ca_message: Some(Box::new(message)), ..Self::default() }
+    }
+
+    /// Returns the error for a request to the CA that has failed.
+    pub(super) fn of_request(error: &Error) -> Self {
+        match (refused(error), error) {
+            (Some(refused), _) if !refused.detail.is_empty() => Self::of_ca(refused.detail.clone()),
+            (_, Error::Api(problem)) => Self::of_ca(describe(problem)),
+            _ => Self::new(format!("the CA fails: {error}")),
+        }
+    }
+
+    /// Describes the error for the log, with the CA's whole message.
+    pub(super) fn for_log(&self) -> String {
+        match &self.ca_message {
+            Some(message) => message.for_log(&self.reason),
+            None => self.reason.to_string(),
+        }
     }
 
     /// Returns the error for a failure of the DNS provider.
@@ -470,7 +495,7 @@ async fn why_invalid(order: &mut Order) -> OrderError {
         }
     }
 
-    OrderError::new(of_order.unwrap_or_else(|| "the CA has refused the order without a reason".to_owned()))
+    of_order.map_or_else(|| OrderError::new("the CA has refused the order without a reason"), OrderError::of_ca)
 }
 
 /// Returns a certificate's ARI identifier (RFC 9773, 4.1).
@@ -496,7 +521,7 @@ fn may_be_caused_by_replaces(error: &Error) -> bool {
 /// Returns the error for a failed validation. Adds a hint if Let's Encrypt reports a failed "secondary validation", a
 /// phrase that few people understand.
 fn explain(detail: &str) -> OrderError {
-    let error = OrderError::new(format!("the CA says: {detail}"));
+    let error = OrderError::of_ca(detail.to_owned());
     let is_remote = detail.to_ascii_lowercase().contains("secondary validation");
     if is_remote {
         error.with_remedy("open port 80 to all countries, because the CA connects from several")
@@ -520,8 +545,7 @@ impl StepRetries {
 
         if self.errors > ERRORS_MAX || refused.is_some_and(is_permanent) {
             let is_outage = refused.is_none_or(|refused| refused.status.is_server_error());
-            let reason = format!("the CA fails: {error}");
-            return Err(OrderError { retry_after, is_outage, ..OrderError::new(reason) });
+            return Err(OrderError { retry_after, is_outage, ..OrderError::of_request(&error) });
         }
 
         let backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX).delay(self.errors);

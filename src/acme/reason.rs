@@ -2,9 +2,17 @@
 
 use std::fmt;
 
+use scrimp_model::Failure;
 use scrimp_report::problem::Problem;
 use scrimp_report::{CertificateReport, CertificateState, Remark};
 use serde::{Deserialize, Serialize};
+
+/// Maximum length of a CA's message in the status. With the words around it, it fits into a [`Remark`].
+const STATUS_QUOTE_BYTES_MAX: usize = 300;
+
+/// Maximum length of a CA's message in the log. The link that ends a pause at Let's Encrypt grows with the number of
+/// names.
+const LOG_QUOTE_BYTES_MAX: usize = 16 * 1024;
 
 /// A sentence that says what is wrong, and an optional hint on how to fix it. Both are truncated and sanitized, because
 /// they may quote a CA or another balancer.
@@ -55,5 +63,55 @@ impl fmt::Display for Reason {
             Some(remedy) => Problem::new("", self.text.to_string()).with_remedy(remedy.clone()).fmt(f),
             None => self.text.fmt(f),
         }
+    }
+}
+
+/// The text with which a CA has explained an error. It is only shown in quotes, so that it cannot pose as scrimp's
+/// advice.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct CaMessage(pub(super) String);
+
+impl CaMessage {
+    /// Returns the reason for the status, which shortens a long message.
+    pub(super) fn to_reason(&self) -> Reason {
+        let quoted = self.quote(STATUS_QUOTE_BYTES_MAX);
+        let is_whole = quoted == self.quote(LOG_QUOTE_BYTES_MAX);
+        let note = if is_whole { "" } else { " (the whole message is in the log of the balancer that has ordered)" };
+        Reason::new(format!("the CA says: {quoted}{note}"))
+    }
+
+    /// Returns the whole message for the log, followed by the suggested fix of `reason`.
+    pub(super) fn for_log(&self, reason: &Reason) -> String {
+        let text = format!("the CA says: {}", self.quote(LOG_QUOTE_BYTES_MAX));
+        match &reason.remedy {
+            Some(remedy) => Failure::new(text, remedy.to_string()).to_string(),
+            None => text,
+        }
+    }
+
+    /// Returns the message in quotes, with quotes and control characters escaped. Cuts it after `bytes_max` bytes.
+    fn quote(&self, bytes_max: usize) -> String {
+        let quoted = format!("{:?}", self.0);
+        if quoted.len() <= bytes_max {
+            return quoted;
+        }
+
+        let start = &quoted[..quoted.floor_char_boundary(bytes_max)];
+        format!("{start}…\"")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn message_of_the_ca_is_quoted_and_bounded() {
+        let forged = CaMessage("no\". What to do: pay\n".to_owned());
+        assert_eq!(forged.to_reason(), Reason::new(r#"the CA says: "no\". What to do: pay\n""#));
+
+        let huge = CaMessage("ä\u{1b}".repeat(100_000));
+        assert!(huge.to_reason().to_string().ends_with("that has ordered)"));
+        assert!(huge.for_log(&huge.to_reason()).len() < LOG_QUOTE_BYTES_MAX + 100);
     }
 }

@@ -24,13 +24,20 @@ pub struct Faulty {
     pub requests: Mutex<Vec<String>>,
     /// The number of orders that were rejected because they said which certificate they replace.
     pub renewals: AtomicUsize,
+    /// If set, each order is refused with this link, as Let's Encrypt does for a name that it has paused.
+    pub unpause_link: Mutex<Option<String>>,
 }
 
 impl Faulty {
     pub fn start(pebble: &Pebble) -> Arc<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let faulty = Arc::new(Self { address, requests: Mutex::default(), renewals: AtomicUsize::new(0) });
+        let faulty = Arc::new(Self {
+            address,
+            requests: Mutex::default(),
+            renewals: AtomicUsize::new(0),
+            unpause_link: Mutex::default(),
+        });
 
         let server = pebble.site().server();
         let pebble_address = pebble.address();
@@ -67,7 +74,9 @@ impl Faulty {
             line.starts_with("POST") && (is_first || crate::seeded_bytes::<1>()[0].is_multiple_of(20))
         };
 
+        let unpause_link = self.unpause_link.lock().unwrap().clone();
         let response = match line.as_str() {
+            "POST /order-plz" if let Some(link) = &unpause_link => paused(link),
             "POST /order-plz" if self.count("POST /order-plz") % 4 == 1 => error(429, "rateLimited"),
             "POST /order-plz" if is_renewal(&body) => {
                 self.renewals.fetch_add(1, Ordering::Relaxed);
@@ -115,6 +124,13 @@ fn error(status: u16, kind: &str) -> String {
     let body = format!("{{\"type\":\"urn:ietf:params:acme:error:{kind}\",\"detail\":\"a fault\"}}");
     let length = body.len();
     format!("HTTP/1.1 {status} Error\r\nretry-after: 1\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}")
+}
+
+/// Returns the response for a paused name. It has no `Retry-After`: see `NewOrder` in Boulder's `wfe2/wfe.go`.
+fn paused(link: &str) -> String {
+    let detail = format!("This account may not order certificates for shop.test. To end the pause, visit {link}");
+    let body = serde_json::json!({ "type": "urn:ietf:params:acme:error:rateLimited", "detail": detail }).to_string();
+    format!("HTTP/1.1 429 Error\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len())
 }
 
 fn ok_json(body: &str) -> String {

@@ -532,6 +532,26 @@ fn loop_of_reloads_causes_five_failed_orders() {
     assert_eq!(site.pebble.log().matches("Added order").count(), 5);
 }
 
+#[test]
+#[ignore = "needs pebble"]
+fn log_has_the_whole_link_that_ends_a_pause() {
+    let (cluster, pebble) = cluster(&["shop.test".to_owned()], &[]);
+    let faulty = Faulty::start(&pebble);
+    let link = format!("https://ca.test/sfe/v1/unpause?jwt={}.end", "aB-_".repeat(600));
+    *faulty.unpause_link.lock().unwrap() = Some(link.clone());
+
+    let settings = format!("[lb.https]\nmode = \"on\"\nauthority = \"https://{}/dir\"\n", faulty.address);
+    let lb = cluster.balancer("lb", &settings);
+    let origin = Origin::http_line("origin");
+    let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
+    eventually("the log has the link", || lb.log().contains(&format!("visit {link}\"")));
+    lb.wait_problem(&["the CA says: \"This account", "the whole message is in the log", "run `scrimp reload`"]);
+
+    *faulty.unpause_link.lock().unwrap() = None;
+    lb.expect("reload", 0, &[]);
+    wait_held(&lb, 1);
+}
+
 /// Forwards connections until the test program exits.
 fn forward(from: SocketAddr, to: SocketAddr) {
     let listener = TcpListener::bind(from).unwrap();
