@@ -317,7 +317,7 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    /// Adds the value of a challenge, and waits until the zone's name servers have it.
+    /// Adds the value of a challenge, and waits until the zone's name servers have it, including distant ones.
     pub(super) async fn publish(&mut self, value: String) -> Result<(), OrderError> {
         if self.published.as_ref() == Some(&value) {
             return Ok(());
@@ -327,6 +327,7 @@ impl Claim {
         let publish = async {
             self.add_mark(&value).await?;
             self.provider.dns.add(&set, &value).await?;
+            let written_at = Instant::now();
 
             let primary = match &self.provider.settings.provider {
                 DnsProvider::Rfc2136(server) => Some(server.endpoint.as_str()),
@@ -337,7 +338,10 @@ impl Claim {
                 let message = format!("the name server {server} does not get the new TXT record of {name}");
                 ProviderError::new(ErrorKind::Unavailable, message)
                     .with_remedy("check that this provider serves the zone, and that the name has no CNAME record")
-            })
+            })?;
+
+            sleep(propagation::distant_delay(&self.provider.settings, written_at.elapsed())).await;
+            Ok(())
         };
 
         self.provider.run(publish).await?;

@@ -275,6 +275,7 @@ impl Session {
         over_tls: bool,
         mut claim: Option<Claim>,
     ) -> Result<String, OrderError> {
+        let is_by_dns = claim.is_some() || name.wildcard_parent().is_some();
         let mut is_validating = false;
         let mut poll_interval = BACKOFF_INITIAL;
         let mut retries = StepRetries::default();
@@ -303,7 +304,7 @@ impl Session {
                     Ok(Some(pem)) => return Ok(pem),
                     other => other.map(drop),
                 },
-                OrderStatus::Invalid => return Err(why_invalid(order).await),
+                OrderStatus::Invalid => return Err(why_invalid(order, is_by_dns).await),
             };
 
             let mut error = step.err();
@@ -482,8 +483,8 @@ async fn set_challenges_ready(order: &mut Order, kind: ChallengeType) -> Result<
     Ok(())
 }
 
-/// Fetches the reason why the CA has rejected an order.
-async fn why_invalid(order: &mut Order) -> OrderError {
+/// Fetches the reason why the CA has rejected an order. `is_by_dns` says that its challenge was a TXT record.
+async fn why_invalid(order: &mut Order, is_by_dns: bool) -> OrderError {
     let of_order = order.state().error.as_ref().map(describe);
 
     let mut authorizations = order.authorizations();
@@ -491,7 +492,7 @@ async fn why_invalid(order: &mut Order) -> OrderError {
         if let Ok(state) = authorization.refresh().await
             && let Some(problem) = state.challenges.iter().find_map(|challenge| challenge.error.as_ref())
         {
-            return explain(&describe(problem));
+            return explain(&describe(problem), is_by_dns);
         }
     }
 
@@ -518,12 +519,16 @@ fn may_be_caused_by_replaces(error: &Error) -> bool {
     }
 }
 
-/// Returns the error for a failed validation. Adds a hint if Let's Encrypt reports a failed "secondary validation", a
-/// phrase that few people understand.
-fn explain(detail: &str) -> OrderError {
+/// Returns the error for a failed validation. Adds a hint if the challenge was a TXT record, or if Let's Encrypt
+/// reports a failed "secondary validation", a phrase that few people understand.
+fn explain(detail: &str, is_by_dns: bool) -> OrderError {
     let error = OrderError::of_ca(detail.to_owned());
     let is_remote = detail.to_ascii_lowercase().contains("secondary validation");
-    if is_remote {
+
+    if is_by_dns {
+        error
+            .with_remedy("check that the zone is delegated to your DNS provider, and that all its name servers respond")
+    } else if is_remote {
         error.with_remedy("open port 80 to all countries, because the CA connects from several")
     } else {
         error

@@ -112,7 +112,8 @@ impl DnsSettings {
     }
 
     /// Returns the time until a change reaches all of the provider's name servers, or zero if no delay is known.
-    fn propagation(&self) -> Duration {
+    #[must_use]
+    pub fn propagation(&self) -> Duration {
         match &self.provider {
             DnsProvider::Route53(_) => route53::PROPAGATION,
             DnsProvider::Hosted(service, _) => service.propagation,

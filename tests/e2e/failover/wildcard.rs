@@ -12,7 +12,7 @@ use support::knot::{Key, Knot};
 use support::nginx::Nginx;
 use support::node::{Cluster, Node, run};
 use support::pebble::{Pebble, use_dns_server, write_hosts};
-use support::{Origin, poll_slowly, require};
+use support::{Origin, eventually_within, poll_slowly, require};
 
 const CHALLENGES: &str = "_acme-challenge.example.com";
 /// A challenge value of another ACME client. It looks like one from scrimp, but must be left alone.
@@ -214,6 +214,36 @@ fn order_waits_for_a_lagging_name_server_and_leaves_no_value_after_stop_or_kill(
 
 #[test]
 #[ignore = "needs pebble and knot"]
+fn wildcard_is_issued_while_a_distant_name_server_lags_by_8_s() {
+    // The CA asks only the name server of `world`. The balancer writes to the near one, and sees no other.
+    let world = World::start();
+    let near = Knot::start_at(([127, 0, 0, 1], 53).into());
+    use_dns_server(Ipv4Addr::LOCALHOST);
+    let provider = dns(&format!("provider = \"exec:{}\"\n", near.program().display()));
+    let lb = world.cluster.balancer("lb", &(https(&world.pebble) + &provider));
+    let _backend = world.offer();
+
+    let added = format!("add {CHALLENGES} TXT ");
+    let find_value = || {
+        let calls = near.program_calls();
+        let mut values = calls.iter().filter_map(|call| call.strip_prefix(&added)?.split(' ').next());
+        values.find(|value| !value.contains(':')).map(str::to_owned)
+    };
+    let value = eventually_within(LIMIT, "the value is written", || lb.log(), find_value);
+    std::thread::sleep(Duration::from_secs(8));
+    assert!(!world.pebble.log().contains("Pulled a task"), "the CA was asked too early: {}", world.pebble.log());
+
+    // Hold the balancer's request back, so that a slow update on a busy machine does not make the lag longer.
+    world.pebble.pause();
+    world.knot.add(CHALLENGES, "TXT", &value);
+    world.pebble.go_on();
+
+    wait_verified(&world.pebble, &lb, world.cluster.ip);
+    assert_eq!(world.orders(), 1);
+}
+
+#[test]
+#[ignore = "needs pebble and knot"]
 fn value_is_removed_after_the_authority_has_refused_it() {
     let mut world = World::start();
     // This CA queries its own DNS server, which never has the value.
@@ -222,7 +252,7 @@ fn value_is_removed_after_the_authority_has_refused_it() {
     let lb = world.cluster.balancer("lb", &world.settings(Key::Writer));
     let _backend = world.offer();
     wait_reason(&lb, "the CA says");
-    lb.wait_problem(&["*.example.com has no certificate: the CA says", "TXT"]);
+    lb.wait_problem(&["*.example.com has no certificate: the CA says", "TXT", "delegated to your DNS provider"]);
     wait_clean(&world.knot, &lb);
 }
 
