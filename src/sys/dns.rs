@@ -1,11 +1,13 @@
 //! Queries DNS servers for the SRV or TXT records of a name. Nothing is cached, and each query rereads
 //! `/etc/resolv.conf`.
 
+mod delegation;
 mod zone;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+pub use delegation::Delegation;
 use hickory_resolver::Resolver;
 use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig, ResolverOpts};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
