@@ -32,6 +32,7 @@ use scrimp_provider::{ErrorKind, ProviderError};
 use self::detector::{Detector, RecordOwner};
 use self::floating::Floating;
 use self::records::Name;
+pub(crate) use self::records::mark;
 use self::schedule::Schedule;
 pub use self::types::{
     Call, CallId, DnsSetup, Event, Facts, FloatingSetup, Observation, Reason, Reply, Request, Setup, Target, Warning,

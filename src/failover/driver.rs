@@ -2,6 +2,7 @@
 //! the API calls to the cloud or DNS provider that it requests, and publishes its results. The driver decides nothing.
 
 mod calls;
+pub mod delegation;
 mod problems;
 mod report;
 pub mod token_check;
@@ -38,6 +39,8 @@ pub struct Handle {
     pub suspects: watch::Sender<BTreeSet<IpAddr>>,
     /// Whether a floating IP address or a DNS record leads new clients to this balancer.
     pub assignment: watch::Sender<Assignment>,
+    /// Whether the public name servers of a DNS name differ from its provider, so that they may lead clients here.
+    pub has_dns_mismatch: watch::Sender<bool>,
     /// Which balancer holds each floating IP address.
     pub holders: watch::Sender<Holders>,
     /// Counts how often this balancer has unexpectedly lost its floating IP address or DNS record.
@@ -60,6 +63,7 @@ impl Handle {
             probes: watch::Sender::default(),
             suspects: watch::Sender::default(),
             assignment: watch::Sender::new(if settings.is_on() { Assignment::Last } else { Assignment::Unmanaged }),
+            has_dns_mismatch: watch::Sender::default(),
             holders: watch::Sender::default(),
             losses: watch::Sender::default(),
             records_added: watch::Sender::default(),

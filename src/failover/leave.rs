@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!  Staying ──► Moving ── the assignment is released ──► Cached ── the TTL is over ──► Gone
-//!     │          ├── for too long ──► Stuck           │
+//!     │          ├── for too long ──► Stuck ◄─────────┤ the public name servers still differ
 //!     └──────────┴── no other balancer is ready ──────┴──► Last
 //! ```
 //!
@@ -36,9 +36,12 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(8);
 /// The inputs that decide whether and when a draining or stopping balancer can hand its clients over to other
 /// balancers.
 #[derive(Debug, Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
 pub struct Facts {
     /// Whether this balancer has the floating IP or a DNS record, and so gets new clients.
     pub assignment: Assignment,
+    /// Whether the public name servers differ from the DNS provider, so that a removed record may still be in use.
+    pub has_dns_mismatch: bool,
     /// The TTL of this balancer's DNS records. `None` if it manages none.
     pub ttl: Option<Duration>,
     /// Whether the cloud has sent a termination notice for this machine.
@@ -63,7 +66,7 @@ impl Facts {
     ) -> Self {
         let has_substitute = others.iter().any(|other| other.is_ready() && !other.is_stopping);
         let has_lower_name = others.iter().any(|other| other.is_present() && other.name < *name);
-        Self { assignment, ttl, has_notice, has_substitute, has_lower_name }
+        Self { assignment, has_dns_mismatch: false, ttl, has_notice, has_substitute, has_lower_name }
     }
 }
 
@@ -229,6 +232,7 @@ impl Leave {
         match self.cached_until {
             Some(end) if now < end => Stage::Cached(end),
             _ if now < since + SETTLE_TIME && !is_finished => Stage::Moving(since + SETTLE_TIME),
+            _ if facts.has_dns_mismatch && !is_finished => Stage::Stuck,
             _ => Stage::Gone,
         }
     }
@@ -259,6 +263,7 @@ mod tests {
     const TTL: Option<Duration> = Some(Duration::from_secs(60));
     const HELD: Facts = Facts {
         assignment: Assignment::Held,
+        has_dns_mismatch: false,
         ttl: None,
         has_notice: false,
         has_substitute: true,
@@ -303,6 +308,15 @@ mod tests {
         leave.begin_drain(at(30));
         let dns = Facts { ttl: TTL, ..HELD };
         assert_eq!([30, 110].map(|now| leave.update(&dns, at(now))), [Moving(at(110)), Stuck]);
+    }
+
+    #[test]
+    fn drain_is_stuck_while_the_name_servers_differ() {
+        let mut leave = leaving(Leave::begin_drain);
+        let differing = Facts { has_dns_mismatch: true, ..cached(66) };
+
+        assert_eq!([1, 66].map(|now| leave.update(&differing, at(now))), [Cached(at(66)), Stuck]);
+        assert_eq!([cached(66), differing].map(|facts| leave.update(&facts, at(70))), [Gone, Gone]);
     }
 
     #[test]

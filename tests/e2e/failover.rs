@@ -4,6 +4,7 @@ mod browser;
 mod busy;
 mod clouds;
 mod deaths;
+mod delegation;
 mod handover;
 mod leave;
 mod newcomer;

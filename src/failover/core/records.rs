@@ -458,7 +458,7 @@ impl Rules for Name {
 }
 
 /// Returns the value of the TXT record that marks `address` as managed by this cluster.
-fn mark(cluster: &ClusterName, address: IpAddr) -> String {
+pub(crate) fn mark(cluster: &ClusterName, address: IpAddr) -> String {
     format!("{cluster} {address}")
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 pub(crate) use scrimp_failover::driver::Handle;
-use scrimp_failover::driver::{Driver, token_check};
+use scrimp_failover::driver::{Driver, delegation, token_check};
 use scrimp_failover::standby;
 use scrimp_model::pool::Pools;
 use tokio::sync::watch;
@@ -29,6 +29,7 @@ pub(super) fn start(
         handle: handle.clone(),
     };
     node.spawn_until_closed(driver.run());
+    node.spawn_until_closed(delegation::run(node.config.cluster.name.clone(), node.balancers.clone(), handle.clone()));
 
     let file = node.config.state.file("standby");
     node.spawn_until_closed(standby::run(node.balancers.clone(), handle.settings.subscribe(), file));

@@ -103,6 +103,7 @@ pub(super) fn start(
         notices: node.notices.subscribe(),
         settings: failover.settings.subscribe(),
         assignment: failover.assignment.subscribe(),
+        has_dns_mismatch: failover.has_dns_mismatch.subscribe(),
         closes_connections,
         stop: CancellationToken::new(),
         stopping: watch::Sender::default(),
@@ -123,6 +124,7 @@ struct Task {
     notices: watch::Receiver<Arc<NoticeReport>>,
     settings: watch::Receiver<Settings>,
     assignment: watch::Receiver<Assignment>,
+    has_dns_mismatch: watch::Receiver<bool>,
     closes_connections: watch::Sender<bool>,
     stop: CancellationToken,
     stopping: watch::Sender<Option<Stage>>,
@@ -175,6 +177,7 @@ impl Task {
                 Some(request) = receiver.recv() => requests.take(request, &mut leave, is_stopping || facts.has_notice),
                 Ok(()) = self.notices.changed() => {}
                 Ok(()) = self.assignment.changed() => {}
+                Ok(()) = self.has_dns_mismatch.changed() => {}
                 Ok(()) = others.changed() => {}
                 () = sleep_until(stage.waits_until()) => {}
             }
@@ -190,7 +193,9 @@ impl Task {
         // `KeepServing`. That reaction may only mean that this machine's applications must stay available, and other
         // balancers can reach those too.
         let has_notice = matches!(reaction, Some(Reaction::Drain | Reaction::KeepServing));
-        Facts::new(self.assignment.get_and_update(), ttl(&self.settings.get()), has_notice, &self.name, others)
+        let facts =
+            Facts::new(self.assignment.get_and_update(), ttl(&self.settings.get()), has_notice, &self.name, others);
+        Facts { has_dns_mismatch: self.has_dns_mismatch.get_and_update(), ..facts }
     }
 
     /// Tells the other balancers whether this one is leaving the cluster, by setting two flags.

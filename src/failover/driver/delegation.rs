@@ -1,0 +1,268 @@
+//! Checks that clients see the failover's DNS records. A provider also accepts changes to a zone that is not delegated
+//! to it, so its API cannot tell. The check writes nothing: it queries the name servers of the public delegation for
+//! the TXT marks of the records, and for addresses of this balancer that the provider no longer lists.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use scrimp_model::name::{ClusterName, Hostname};
+use scrimp_provider::dns::{DnsSettings, RecordSet};
+use scrimp_report::balancers::Balancers;
+use scrimp_report::failover::FailoverReport;
+use scrimp_report::problem::{Alerting, Kind, Problem};
+use scrimp_sys::dns::{Delegation, txt_records};
+use scrimp_sys::time::sleep_until;
+use scrimp_sys::watch::{SendIfNew as _, Watched as _};
+use tokio::time::sleep;
+
+use super::Handle;
+use crate::core::mark;
+
+/// The public name servers of a name do not have the records that its provider lists.
+const NOT_DELEGATED: Kind = Kind::new("dns-delegation", Alerting::Shared("DNS delegation"));
+
+/// Interval between checks.
+const INTERVAL: Duration = Duration::from_secs(30);
+
+/// Interval between checks while a mismatch may still be the normal delay of the name servers.
+const LAG_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Minimum time between two checks, however often the records change or the user reloads.
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+/// Minimum time for which name servers may lag behind the provider before that is a problem.
+const LAG_MIN: Duration = Duration::from_secs(20);
+
+/// Maximum for that time at a provider with a longer known delay, so that the problem appears within a minute.
+const LAG_MAX: Duration = Duration::from_secs(50);
+
+/// The state of a name at the provider, as far as its name servers must reflect it.
+#[derive(Debug, PartialEq, Eq)]
+struct Expected {
+    name: Hostname,
+    /// The TXT marks of the managed records.
+    marks: Vec<String>,
+    /// The addresses of this balancer that have no record.
+    absent: Vec<IpAddr>,
+}
+
+/// How the public name servers of a name differ from the provider.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Mismatch {
+    /// No server of this delegation has any of the marks.
+    NoMarks(Delegation),
+    /// A server has an address of this balancer that the provider does not list.
+    OldAddress { server: SocketAddr, address: IpAddr },
+}
+
+/// The result of checking one name.
+#[derive(Debug)]
+enum Outcome {
+    Match,
+    Mismatch(Mismatch),
+    /// The resolver or the name servers do not respond, which proves nothing.
+    Unknown,
+}
+
+/// A mismatch that no later check has refuted.
+#[derive(Debug)]
+struct Finding {
+    mismatch: Mismatch,
+    since: Instant,
+    /// Whether a check has confirmed the mismatch after the time that name servers may lag.
+    is_lasting: bool,
+}
+
+/// The current mismatches, by name.
+#[derive(Debug, Default)]
+struct Findings(BTreeMap<Hostname, Finding>);
+
+impl Findings {
+    /// Records the result of a check. `lag` is the time for which name servers may lag. Only a check that follows a
+    /// reload ends a mismatch without evidence, so that a lost packet neither resolves an alert nor completes a drain.
+    fn note(&mut self, name: &Hostname, outcome: Outcome, follows_reload: bool, lag: Duration, now: Instant) {
+        match outcome {
+            Outcome::Unknown if !follows_reload => {}
+            Outcome::Match | Outcome::Unknown => {
+                self.0.remove(name);
+            }
+            Outcome::Mismatch(mismatch) => {
+                let since = self.0.get(name).map_or(now, |finding| finding.since);
+                self.0.insert(name.clone(), Finding { mismatch, since, is_lasting: now >= since + lag });
+            }
+        }
+    }
+
+    /// Returns when to check again.
+    fn next_check(&self, lag: Duration, now: Instant) -> Instant {
+        let may_be_lag = |finding: &Finding| !finding.is_lasting && now < finding.since + lag + INTERVAL;
+        now + if self.0.values().any(may_be_lag) { LAG_INTERVAL } else { INTERVAL }
+    }
+
+    /// Returns a problem for each lasting mismatch. `provider` is the configured name of the DNS provider.
+    fn problems(&self, provider: &str) -> Vec<Problem> {
+        let lasting = self.0.iter().filter(|(_, finding)| finding.is_lasting);
+        lasting.map(|(name, finding)| describe(name, &finding.mismatch, provider)).collect()
+    }
+}
+
+/// Checks the names of `[lb.dns]` every 30 s, after each change of their records, and after each reload. Never returns.
+pub async fn run(cluster: ClusterName, balancers: Balancers, handle: Handle) {
+    let mut settings = handle.settings.subscribe();
+    let mut reports = handle.reports.subscribe();
+    let own = balancers.own();
+    let mut findings = Findings::default();
+    let mut follows_reload = false;
+
+    loop {
+        let dns = settings.get_and_update().dns;
+        let names = dns.as_ref().map(|dns| dns.names.clone()).unwrap_or_default();
+        let provider = dns.as_ref().map(|dns| dns.provider.describe()).unwrap_or_default();
+        let lag = dns.as_ref().map_or(LAG_MIN, |dns| allowed_lag(&dns.provider));
+        let expect = |reports: &[FailoverReport]| -> Vec<Expected> {
+            let addresses = own.get().failover.public_addresses.clone();
+            names.iter().filter_map(|name| expectation(name, &cluster, reports, &addresses)).collect()
+        };
+
+        let expected = expect(&reports.get_and_update());
+        let outcomes = join_all(expected.iter().map(check)).await;
+
+        let now = Instant::now();
+        findings.0.retain(|name, _| names.contains(name));
+        for (Expected { name, .. }, outcome) in expected.iter().zip(outcomes) {
+            findings.note(name, outcome, follows_reload, lag, now);
+        }
+        NOT_DELEGATED.set(findings.problems(&provider));
+        handle.has_dns_mismatch.send_if_new(!findings.0.is_empty());
+
+        sleep(INTERVAL_MIN).await;
+        let due = (!names.is_empty()).then(|| findings.next_check(lag, now));
+        let records_change = async { reports.wait_for(|reports| expect(reports) != expected).await.is_ok() };
+        follows_reload = tokio::select! {
+            biased;
+            Ok(()) = settings.changed() => true,
+            true = records_change => false,
+            () = sleep_until(due) => false,
+        };
+    }
+}
+
+/// Returns how long the name servers may lag behind this provider before that is a problem.
+fn allowed_lag(provider: &DnsSettings) -> Duration {
+    let known_delay = provider.cache_time().saturating_sub(provider.ttl);
+    known_delay.clamp(LAG_MIN, LAG_MAX)
+}
+
+/// Returns what the name servers must have for `name`. `own` are this balancer's addresses. Returns `None` if the
+/// provider has not been read yet or fails, because its records are then unknown.
+fn expectation(name: &Hostname, cluster: &ClusterName, reports: &[FailoverReport], own: &[IpAddr]) -> Option<Expected> {
+    let report = reports.iter().find(|report| report.target == name.as_str())?;
+    if !report.ok || report.read_at.is_none() {
+        return None;
+    }
+
+    let records = &report.destinations;
+    let managed = records.iter().filter(|record| record.is_managed).filter_map(|record| record.address);
+    let has_record = |address: IpAddr| records.iter().any(|record| record.address == Some(address));
+
+    Some(Expected {
+        name: name.clone(),
+        marks: managed.map(|address| mark(cluster, address)).collect(),
+        absent: own.iter().copied().filter(|address| !has_record(*address)).collect(),
+    })
+}
+
+/// Compares the public name servers of a name with the provider.
+async fn check(expected: &Expected) -> Outcome {
+    // Without a managed record, scrimp has changed nothing that the name servers could lack.
+    if expected.marks.is_empty() {
+        return Outcome::Match;
+    }
+
+    let name = expected.name.as_str();
+    let Some(delegation) = Delegation::find(name).await else { return Outcome::Unknown };
+
+    let marks_name = RecordSet::Marks(expected.name.clone()).name();
+    let queries = delegation.servers.iter().map(|server| Delegation::texts_at(*server, &marks_name));
+    let answers: Vec<Vec<String>> = join_all(queries).await.into_iter().flatten().collect();
+    if answers.is_empty() && !delegation.servers.is_empty() {
+        return Outcome::Unknown;
+    }
+
+    // One mark at one server proves the delegation. Other servers, and newer marks, may lag.
+    let has_mark = |texts: &Vec<String>| texts.iter().any(|text| expected.marks.contains(text));
+    if answers.iter().any(has_mark) {
+        return find_old_address(expected, &delegation).await.map_or(Outcome::Match, Outcome::Mismatch);
+    }
+
+    // A zone for an internal network has no public delegation. Its clients use a resolver that knows it, and so does
+    // this machine.
+    let is_internal = txt_records(&marks_name).await.is_ok_and(|texts| has_mark(&texts));
+    if is_internal { Outcome::Match } else { Outcome::Mismatch(Mismatch::NoMarks(delegation)) }
+}
+
+/// Returns a name server that leads clients to this balancer although the provider does not. `None` if there is none.
+async fn find_old_address(expected: &Expected, delegation: &Delegation) -> Option<Mismatch> {
+    let mut queries = Vec::new();
+    for server in delegation.servers.iter().copied() {
+        for address in expected.absent.iter().copied() {
+            queries.push(async move {
+                let is_there = Delegation::has_address_at(server, expected.name.as_str(), address).await;
+                is_there.then_some(Mismatch::OldAddress { server, address })
+            });
+        }
+    }
+
+    join_all(queries).await.into_iter().flatten().next()
+}
+
+fn describe(name: &Hostname, mismatch: &Mismatch, provider: &str) -> Problem {
+    let (cause, fix) = match mismatch {
+        Mismatch::NoMarks(Delegation { zone, .. }) if !zone.contains('.') => {
+            ("its domain is not registered".to_owned(), "register the domain with the provider's name servers")
+        }
+        Mismatch::NoMarks(Delegation { zone, hosts, .. }) => (
+            format!("{zone} is delegated to {}, where they are missing", hosts.join(", ")),
+            "enter the provider's name servers at the registrar, or correct lb.dns.provider",
+        ),
+        Mismatch::OldAddress { server, address } => (
+            format!("the name server {} still has {address}", server.ip()),
+            "repair that server's zone transfer, or enter the provider's name servers at the registrar",
+        ),
+    };
+
+    let message = format!("clients do not see the records of {name} at {provider}: {cause}");
+    Problem::new(name, message).with_remedy(format!("{fix}, then run `scrimp reload`")).logged_again_with(fix)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_confirmed_mismatch_is_a_problem() {
+        let name: Hostname = "example.com".parse().unwrap();
+        let start = Instant::now();
+        let mismatch = || Outcome::Mismatch(Mismatch::NoMarks(Delegation::default()));
+
+        let mut findings = Findings::default();
+        let mut problems_after = |seconds, outcome, follows_reload| {
+            findings.note(&name, outcome, follows_reload, LAG_MIN, start + Duration::from_secs(seconds));
+            findings.problems("rfc2136").len()
+        };
+
+        // Name servers that lag for less than 20 s, or do not respond, cause no problem.
+        assert_eq!(problems_after(0, mismatch(), false), 0);
+        assert_eq!(problems_after(19, Outcome::Match, false), 0);
+        assert_eq!(problems_after(30, mismatch(), false), 0);
+        assert_eq!(problems_after(60, Outcome::Unknown, false), 0);
+
+        // Silence ends a problem only after a reload.
+        assert_eq!(problems_after(62, mismatch(), false), 1);
+        assert_eq!(problems_after(92, Outcome::Unknown, false), 1);
+        assert_eq!(problems_after(93, mismatch(), true), 1);
+        assert_eq!(problems_after(94, Outcome::Unknown, true), 0);
+    }
+}
