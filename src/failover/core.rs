@@ -13,7 +13,7 @@
 //! The driver calls [`Core::update`] after each change of the [`Facts`], after each [`Core::finish`], and at
 //! [`Core::due`]. This module does no I/O.
 
-mod budget;
+pub(crate) mod budget;
 mod detector;
 mod floating;
 mod records;
@@ -155,7 +155,7 @@ impl Core {
     }
 
     /// Applies reloaded settings. All floating addresses and DNS names are read from their providers again, and the API
-    /// tokens are checked. The results of earlier calls are ignored. The DNS records of a name that is no longer
+    /// tokens are checked. That waits for no backoff, but for a `Retry-After` and for the rate limit. The results of earlier calls are ignored. The DNS records of a name that is no longer
     /// configured stay as they are.
     #[expect(clippy::needless_pass_by_value, reason = "the caller builds the setup for this call")]
     pub fn configure(&mut self, setup: Setup, now: Instant) {

@@ -14,13 +14,13 @@ const READ_COST: Duration = Duration::from_secs(4);
 const DEBT_MAX: Duration = READ_COST.saturating_mul(96);
 
 /// Number of extra polls of the provider, beyond the burst limit, that are reserved for changes of the cluster's
-/// membership. With them, a balancer that has exhausted its rate limit still sees the DNS records of a balancer that
+/// membership and for reloads. With them, a balancer that has exhausted its rate limit still sees the DNS records of a balancer that
 /// joins or fails.
 const RESERVE: u32 = 4;
 
 /// A token bucket that limits how often one floating IP or DNS name is polled at its provider's API.
 #[derive(Debug)]
-pub(super) struct Budget {
+pub(crate) struct Budget {
     /// The time in which this token bucket refills by one poll of the provider.
     cost: Duration,
     /// The time at which this token bucket is full again.
@@ -28,24 +28,24 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         Self { cost: READ_COST, paid_at: now }
     }
 
     /// Slows down this token bucket so that all DNS names at one provider together stay within its rate limit. `reads`
     /// is the number of API reads that it takes to poll every name once.
-    pub(super) fn share(&mut self, reads: usize) {
+    pub(crate) fn share(&mut self, reads: usize) {
         self.cost = READ_COST.saturating_mul(reads.try_into().unwrap_or(u32::MAX));
     }
 
     /// Returns the shortest interval between polls of the provider while nothing changes. It allows 720 reads an hour,
     /// which is below the rate limit, so that the token bucket refills after a burst.
-    pub(super) fn idle_interval(&self) -> Duration {
+    pub(crate) fn idle_interval(&self) -> Duration {
         self.cost * 5 / 4
     }
 
     /// Takes one token from the bucket, for a poll of the provider that has led to no repair.
-    pub(super) fn spend(&mut self, now: Instant) {
+    pub(crate) fn spend(&mut self, now: Instant) {
         // Cap how far the token bucket can be overdrawn. Retries and pending repairs call the provider even if the
         // bucket is empty. Without a cap, they could indefinitely block the `RESERVE` polls that are kept for
         // membership changes.
@@ -54,8 +54,9 @@ impl Budget {
     }
 
     /// Returns the earliest time, not before `wanted`, at which the rate limit allows another routine poll of the
-    /// provider. `uses_reserve` also allows the extra polls that are reserved for membership changes.
-    pub(super) fn earliest_round(&self, wanted: Instant, uses_reserve: bool) -> Instant {
+    /// provider. `uses_reserve` also allows the extra polls that are reserved for membership changes and
+    /// reloads.
+    pub(crate) fn earliest_round(&self, wanted: Instant, uses_reserve: bool) -> Instant {
         let reserve = if uses_reserve { self.cost * RESERVE } else { Duration::ZERO };
         let credit = DEBT_MAX + reserve;
 

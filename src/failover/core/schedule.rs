@@ -84,6 +84,8 @@ pub(super) struct Schedule {
     ended_at: Option<Instant>,
     /// How the cluster's balancers have changed since the last round of provider calls began.
     peer_change: PeerChange,
+    /// Whether the settings were reloaded since the last round of provider calls began.
+    is_reloaded: bool,
     pub(super) budget: Budget,
     /// Whether the current round of provider calls has attempted a write.
     has_written: bool,
@@ -107,6 +109,7 @@ impl Schedule {
             written: None,
             ended_at: None,
             peer_change: PeerChange::None,
+            is_reloaded: false,
             budget: Budget::new(now),
             has_written: false,
             busy_until: now,
@@ -116,11 +119,15 @@ impl Schedule {
         }
     }
 
-    /// Abandons the current round of provider calls, and schedules a new one that also tests the API token.
+    /// Abandons the current round of provider calls, and schedules a new one that also tests the API token. That
+    /// round waits only for the [`Budget`], so that a loop of reloads cannot use up the provider's quota.
     pub(super) fn restart(&mut self, now: Instant) {
+        if self.round.is_some() {
+            self.end_round(now);
+        }
+
         self.pending = None;
-        self.round = None;
-        self.ended_at = None;
+        self.is_reloaded = true;
         self.check_at = now;
 
         // Reset the backoff, but keep reporting the error until a round of provider calls has succeeded.
@@ -210,6 +217,7 @@ impl Schedule {
         }
 
         self.peer_change = PeerChange::None;
+        self.is_reloaded = false;
         self.has_written = false;
         self.round.insert(self.rules.reads().into()).pop_front()
     }
@@ -230,14 +238,14 @@ impl Schedule {
 
         let is_busy = ended_at < self.busy_until;
         let interval = match (failures, is_busy) {
-            _ if self.peer_change != PeerChange::None => backoff,
+            _ if self.is_reloaded || self.peer_change != PeerChange::None => backoff,
             (0, true) if self.rules.expects_successor(detector) => HANDOVER_INTERVAL,
             (0, true) => BUSY_INTERVAL,
             (0, false) => IDLE_INTERVAL.max(self.budget.idle_interval()),
             (_, true) => backoff,
             (_, false) => IDLE_RETRY_INTERVAL,
         };
-        let uses_reserve = self.peer_change == PeerChange::Membership;
+        let uses_reserve = self.is_reloaded || self.peer_change == PeerChange::Membership;
         let regular = self.budget.earliest_round(ended_at + interval, uses_reserve);
 
         // A pending correction of the floating IP or DNS records waits only for the backoff, not for the polling
@@ -394,7 +402,8 @@ impl Schedule {
             // previous provider. So prefer to report a call that is slow now.
             Some((0, _)) if self.is_slow(now) => Some(Warning::Slow { target: target.clone() }),
             Some((count, error)) if error.kind != ErrorKind::Conflict || *count > QUICK_RETRIES => {
-                Some(Warning::Failed { target: target.clone(), error: error.clone() })
+                let retry_at = if self.pending.is_none() { self.due } else { None };
+                Some(Warning::Failed { target: target.clone(), error: error.clone(), retry_at })
             }
             _ => self.is_slow(now).then(|| Warning::Slow { target: target.clone() }),
         }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use scrimp_model::name::{ClusterName, Hostname, NodeName};
 use scrimp_provider::ProviderError;
@@ -164,6 +164,8 @@ pub enum Warning {
         /// The latest error from the provider's API. An error caused by a concurrent change from another writer is
         /// reported only from the fourth failure in a row.
         error: ProviderError,
+        /// When the next attempt begins. `None` while one is in progress.
+        retry_at: Option<Instant>,
     },
     /// The provider has not responded to a read or a write for 5 s.
     Slow {

@@ -1,11 +1,13 @@
 //! Reports the warnings of the failover logic as problems in `scrimp status`.
 
 use std::collections::BTreeMap;
+use std::time::{Instant, SystemTime};
 
-use scrimp_provider::ProviderError;
 use scrimp_provider::dns::RecordSet;
 use scrimp_provider::floating::FloatingSettings;
+use scrimp_provider::{ErrorKind, ProviderError};
 use scrimp_report::problem::{Alerting, Kind, Problem};
+use scrimp_sys::time::Time;
 
 use crate::Settings;
 use crate::core::{Target, Warning};
@@ -35,7 +37,7 @@ const KINDS: [Kind; 5] = [PROVIDER, DEAD_RECORD, FOREIGN_SERVER, PARTITION, UNVE
 
 /// Reports `warnings` as problems in the status, in place of the failover's previous ones.
 pub(super) fn set(warnings: &[Warning], settings: &Settings) {
-    let problems: Vec<_> = warnings.iter().map(|warning| describe(warning, settings)).collect();
+    let problems: Vec<_> = warnings.iter().map(|warning| describe(warning, warnings, settings)).collect();
 
     for kind in KINDS {
         let of_kind = problems.iter().filter(|(problem_kind, _)| *problem_kind == kind);
@@ -43,11 +45,11 @@ pub(super) fn set(warnings: &[Warning], settings: &Settings) {
     }
 }
 
-/// Returns the problem that reports a warning, and its kind.
-fn describe(warning: &Warning, settings: &Settings) -> (Kind, Problem) {
+/// Returns the problem that reports a warning, and its kind. `all` are the current warnings.
+fn describe(warning: &Warning, all: &[Warning], settings: &Settings) -> (Kind, Problem) {
     match warning {
-        Warning::Failed { target, error } => {
-            (PROVIDER, failure(impact(target), provider_name(target, settings), error))
+        Warning::Failed { target, error, .. } => {
+            (PROVIDER, failure(impact(target), provider_name(target, settings), error, first_retry(error, all)))
         }
         Warning::Slow { target } => {
             let name = provider_name(target, settings);
@@ -91,6 +93,16 @@ fn describe(warning: &Warning, settings: &Settings) -> (Kind, Problem) {
     }
 }
 
+/// Returns the earliest retry among the `warnings` with this `error`, or `None` if one is in progress. Several names
+/// with the same error thus get the same message, and count as one problem.
+fn first_retry(error: &ProviderError, warnings: &[Warning]) -> Option<Instant> {
+    let retries = warnings.iter().filter_map(|warning| match warning {
+        Warning::Failed { error: other, retry_at, .. } if other == error => Some(*retry_at),
+        _ => None,
+    });
+    retries.min().flatten()
+}
+
 /// Reports the record sets whose TTL exceeds `lb.dns.ttl`. Clients cache those for longer than a leaving balancer
 /// waits. `ttls` are in seconds.
 pub(super) fn set_long_ttls(ttls: &BTreeMap<RecordSet, u32>, settings: &Settings) {
@@ -110,13 +122,27 @@ pub(super) fn clear() {
 }
 
 /// Describes a failed API call to a DNS or cloud `provider` for the status. The message begins with `impact`, which
-/// says what the failure prevents.
-pub(super) fn failure(impact: &str, provider: String, error: &ProviderError) -> Problem {
-    let problem = Problem::new(provider, format!("{impact}: {error}")).logged_again_with(&error.remedy);
-    match &error.remedy {
-        Some(remedy) => problem.with_remedy(remedy),
-        None => problem,
-    }
+/// says what the failure prevents. `retry_at` is the time of the next attempt, or `None` while one is in progress.
+pub(super) fn failure(impact: &str, provider: String, error: &ProviderError, retry_at: Option<Instant>) -> Problem {
+    let attempt = match retry_at {
+        Some(at) => {
+            let time = Time::from(SystemTime::now() + at.saturating_duration_since(Instant::now()));
+            format!("the next attempt is at {time}")
+        }
+        None => "an attempt is in progress".to_owned(),
+    };
+    let retry = if matches!(error.kind, ErrorKind::RateLimited(Some(_))) {
+        format!("wait, as the provider demands ({attempt})")
+    } else {
+        format!("run `scrimp reload` to retry now ({attempt})")
+    };
+    let fix = match &error.remedy {
+        Some(remedy) => format!("{remedy}; then {retry}"),
+        None => retry,
+    };
+
+    // Log each new error, but not each new time of the next attempt.
+    Problem::new(provider, format!("{impact}: {error}")).with_remedy(fix).logged_again_with(&error.message)
 }
 
 /// Says what scrimp cannot do while the API of the DNS or cloud provider for `target` fails. The message omits the DNS

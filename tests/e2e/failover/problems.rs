@@ -119,6 +119,7 @@ fn bad_dns_provider_is_named_and_changes_nothing() {
     let file = |key| knot.token(key).display().to_string();
     lb.wait_problem(&[&file(Key::Reader), "no write access"]);
     promise::time("the status names a read-only key after the start", began.elapsed(), NAMED_WITHIN);
+    lb.wait_problem(&[&file(Key::Reader), "`scrimp reload`", "the next attempt is at 2"]);
     assert_eq!(lb.metric(&format!("scrimp_failover_provider_up{{target=\"{NAME}\"}}")), Some(0.0));
     let traffic = start_traffic(&site);
     assert_eq!(knot.serial(), 1);
@@ -200,6 +201,7 @@ fn token_without_names_is_checked() {
     let file = |key| knot.token(key).display().to_string();
     let lb = cluster.balancer("lb", &table(Key::Wrong));
     expect_problem(&lb, "a wrong key", &["wildcard certificates", &file(Key::Wrong)], || ());
+    lb.wait_problem(&["wildcard certificates", "`scrimp reload`", "the next attempt is at 2"]);
     let app = format!("web:{},listen={},domain=*.shop.example.com", origin.port(), cluster.listen().port());
     let _backend = cluster.backend("web", &[&app]);
     lb.wait_ready_backends("web", 1);

@@ -613,6 +613,39 @@ fn retries_slow_down_unless_a_repair_waits() {
 }
 
 #[test]
+fn reload_ends_the_announced_backoff() {
+    each(&[Kind::ConditionalDns, Kind::Hetzner], &[1], |world, index| {
+        world.pass(70_000);
+        world.health = Health::Down;
+        world.pass(45_000);
+
+        let [Warning::Failed { retry_at: Some(retry_at), .. }] = world.warnings(index)[..] else {
+            panic!("no retry is announced");
+        };
+        assert!(retry_at > world.instant() + Duration::from_secs(10));
+
+        world.heal();
+        world.reload(index);
+        assert!(world.time_until(|world| world.warnings(index).is_empty()) <= 2000);
+    });
+}
+
+#[test]
+fn loop_of_reloads_stays_within_the_budget() {
+    each(&[Kind::ConditionalDns, Kind::Hetzner], &[1], |world, index| {
+        world.calls.clear();
+        for _ in 0..1200 {
+            world.reload(index);
+            world.pass(500);
+        }
+
+        // The budget allows 150 reads in 10 min, after a burst of 96 and a reserve of 4 rounds.
+        let reads = world.calls.iter().filter(|(.., request)| matches!(request, Request::List(_) | Request::Holder));
+        assert!(reads.count() <= 270);
+    });
+}
+
+#[test]
 fn stranger_at_a_freed_address_is_named_and_is_no_successor() {
     // An impostor takes over the dead balancer's address. It claims an unknown node name, the dead balancer's, or a
     // live balancer's.
