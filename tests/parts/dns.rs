@@ -1,6 +1,7 @@
 //! The clients of DNS providers: RFC 2136 and `exec:` against Knot, Route 53 against moto, and others against fakes.
 
 mod hosted;
+mod lexicon;
 mod program;
 mod rfc2136;
 mod route53;

@@ -27,6 +27,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("nginx", "nginx libnginx-mod-stream"),
     ("node", "nodejs"),
     ("nsenter", "util-linux"),
+    ("pdns_server", "pdns-server"),
     ("pebble-challtestsrv", "pebble"),
     ("pivot_root", "util-linux"),
     ("prlimit", "util-linux"),
