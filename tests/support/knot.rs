@@ -1,5 +1,5 @@
 //! Knot DNS, a real name server that accepts dynamic updates (RFC 2136). Tests read and add its records with Knot's own
-//! tools.
+//! tools. [`Software::Bind`] puts BIND behind the same interface.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -51,6 +51,33 @@ impl Key {
     }
 }
 
+/// The program that serves the zones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Software {
+    Knot,
+    Bind,
+}
+
+impl Software {
+    /// Starts this program at a free port of 127.0.0.1, with these zones.
+    pub fn start(self, zones: &[&str]) -> Knot {
+        Knot::start_software(self, SocketAddr::from(([127, 0, 0, 1], free_port())), zones)
+    }
+
+    /// Writes the configuration into `directory`, and returns the command that runs the server in the foreground.
+    fn command(self, directory: &Path, address: SocketAddr, zones: &[&str]) -> Command {
+        let file = directory.join("server.conf");
+        let (text, mut command) = match self {
+            Self::Knot => (configuration(directory, address, zones), require::command("knotd")),
+            Self::Bind => (bind_configuration(directory, address, zones), bind_command(directory)),
+        };
+
+        fs::write(&file, text).unwrap();
+        command.arg("-c").arg(file);
+        command
+    }
+}
+
 /// A running Knot server. Its methods work from every simulated host of a `Lab`.
 pub struct Knot {
     process: Running,
@@ -62,7 +89,7 @@ pub struct Knot {
 impl Knot {
     /// Starts the server at a free port of 127.0.0.1.
     pub fn start() -> Self {
-        Self::start_at(SocketAddr::from(([127, 0, 0, 1], free_port())))
+        Software::Knot.start(&[ZONE])
     }
 
     /// Starts the server in the network namespace of the calling thread: `lab.inside("dns", ||
@@ -73,6 +100,10 @@ impl Knot {
 
     /// Like [`Knot::start_at`], with other zones.
     pub fn start_with(address: SocketAddr, zones: &[&str]) -> Self {
+        Self::start_software(Software::Knot, address, zones)
+    }
+
+    fn start_software(software: Software, address: SocketAddr, zones: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
 
@@ -87,10 +118,8 @@ impl Knot {
         }
         create(&path.join("dns-program"), 0o700, &program(address));
 
-        fs::write(path.join("knot.conf"), configuration(path, address, zones)).unwrap();
         let log = File::create(path.join("knot.log")).unwrap();
-        let mut command = require::command("knotd");
-        command.arg("--config").arg(path.join("knot.conf"));
+        let mut command = software.command(path, address, zones);
         let process = command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
 
         let zones = zones.iter().map(ToString::to_string).collect();
@@ -271,6 +300,45 @@ template:
     journal-content: none
 zone:
 {zones}"
+    )
+}
+
+/// Returns the command for BIND. It runs a copy in `directory`, because the AppArmor profile of the installed program
+/// forbids it to read temporary files.
+fn bind_command(directory: &Path) -> Command {
+    let copy = directory.join("named");
+    fs::copy(require::program("named"), &copy).unwrap();
+
+    let mut command = Command::new(copy);
+    command.args(["-4", "-g", "-n", "1"]);
+    command
+}
+
+fn bind_configuration(directory: &Path, address: SocketAddr, zones: &[&str]) -> String {
+    let directory = directory.display();
+    let ip = address.ip();
+    let port = address.port();
+    let writer = Key::Writer.secret();
+    let reader = Key::Reader.secret();
+    let zone =
+        |zone| format!("zone {zone} {{ type primary; file \"{zone}.zone\"; allow-update {{ key writer; }}; }};\n");
+    let zones: String = zones.iter().map(zone).collect();
+
+    format!(
+        r#"options {{
+    directory "{directory}";
+    listen-on port {port} {{ {ip}; }};
+    pid-file none;
+    session-keyfile none;
+    recursion no;
+    notify no;
+    check-names primary ignore;
+    dnssec-validation no;
+}};
+controls {{ }};
+key writer {{ algorithm hmac-sha256; secret "{writer}"; }};
+key reader {{ algorithm hmac-sha256; secret "{reader}"; }};
+{zones}"#
     )
 }
 

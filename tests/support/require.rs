@@ -23,6 +23,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("kdig", "knot-dnsutils"),
     ("knotd", "knot"),
     ("knsupdate", "knot-dnsutils"),
+    ("named", "bind9"),
     ("nft", "nftables"),
     ("nginx", "nginx libnginx-mod-stream"),
     ("node", "nodejs"),

@@ -1,4 +1,4 @@
-//! RFC 2136 against Knot.
+//! RFC 2136 against Knot and BIND.
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -6,21 +6,54 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use scrimp_provider::dns::{Dns, DnsProvider, NameServer, RecordSet};
 use scrimp_provider::{ErrorKind, TokenFile};
-use support::knot::{Key, Knot, ZONE};
+use support::knot::{Key, Knot, Software, ZONE};
 use support::{Origin, closed_address, read_exactly};
 
 use super::{MARK, NAMES, a, assert_error, assert_round_trips, assert_write_check_keeps_marks, client, host, values};
 
-fn client_at(endpoint: SocketAddr, knot: &Knot, key: Key) -> Dns {
-    client(DnsProvider::Rfc2136(NameServer { endpoint: endpoint.to_string(), token: TokenFile(knot.token(key)) }))
+/// Declares the tests `CASE::knot` and `CASE::bind` for each of these functions.
+macro_rules! with_each_server {
+    ($($case:ident),+ $(,)?) => {$(
+        mod $case {
+            #[tokio::test]
+            #[ignore = "needs knot"]
+            async fn knot() {
+                super::$case(super::Software::Knot).await;
+            }
+
+            #[tokio::test]
+            #[ignore = "needs BIND"]
+            async fn bind() {
+                super::$case(super::Software::Bind).await;
+            }
+        }
+    )+};
 }
 
-fn writer(knot: &Knot) -> Dns {
-    client_at(knot.address(), knot, Key::Writer)
+with_each_server!(
+    values_are_added_listed_and_removed,
+    second_of_two_crossing_removals_is_refused,
+    foreign_text_in_several_strings_blocks_no_removal,
+    zone_is_the_longest_one_of_the_server,
+    zone_is_looked_up_once,
+    cname_is_an_error_unless_a_wildcard_makes_it,
+    address_of_a_wildcard_is_no_record_of_the_name,
+    wrong_key_is_named_by_its_file,
+    read_only_key_shows_in_the_write_check,
+    silent_or_closed_server_is_named,
+    forged_answers_are_not_believed,
+);
+
+fn client_at(endpoint: SocketAddr, server: &Knot, key: Key) -> Dns {
+    client(DnsProvider::Rfc2136(NameServer { endpoint: endpoint.to_string(), token: TokenFile(server.token(key)) }))
 }
 
-/// Starts a server that passes each message on to Knot, and lets `change` edit the answer.
-fn relay(knot: &Knot, change: impl Fn(&mut Vec<u8>) + Send + Sync + 'static) -> Origin {
+fn writer(server: &Knot) -> Dns {
+    client_at(server.address(), server, Key::Writer)
+}
+
+/// Starts a relay that passes each message on to `server`, and lets `change` edit the answer.
+fn relay(server: &Knot, change: impl Fn(&mut Vec<u8>) + Send + Sync + 'static) -> Origin {
     fn read(stream: &TcpStream) -> Vec<u8> {
         let length = u16::from_be_bytes(read_exactly(stream, 2).try_into().unwrap());
         read_exactly(stream, length.into())
@@ -28,61 +61,53 @@ fn relay(knot: &Knot, change: impl Fn(&mut Vec<u8>) + Send + Sync + 'static) -> 
     fn write(mut stream: &TcpStream, message: &[u8]) {
         stream.write_all(&[&u16::try_from(message.len()).unwrap().to_be_bytes()[..], message].concat()).unwrap();
     }
-    let address = knot.address();
+    let address = server.address();
     Origin::start(move |client| {
-        let server = TcpStream::connect(address).unwrap();
-        write(&server, &read(&client));
-        let mut answer = read(&server);
+        let upstream = TcpStream::connect(address).unwrap();
+        write(&upstream, &read(&client));
+        let mut answer = read(&upstream);
         change(&mut answer);
         write(&client, &answer);
     })
 }
 
-#[tokio::test]
-#[ignore = "needs knot"]
-async fn values_are_added_listed_and_removed() {
-    let knot = Knot::start();
-    let dns = writer(&knot);
-    assert_round_trips(&dns, NAMES, |set| knot.records(&set.name(), set.record_type())).await;
-    assert_write_check_keeps_marks(&dns, |set| knot.records(&set.name(), set.record_type())).await;
-    assert_eq!(knot.ttl("_scrimp.example.com", "TXT"), Some(77));
-    let serial = knot.serial();
+async fn values_are_added_listed_and_removed(software: Software) {
+    let server = software.start(&[ZONE]);
+    let dns = writer(&server);
+    assert_round_trips(&dns, NAMES, |set| server.records(&set.name(), set.record_type())).await;
+    assert_write_check_keeps_marks(&dns, |set| server.records(&set.name(), set.record_type())).await;
+    assert_eq!(server.ttl("_scrimp.example.com", "TXT"), Some(77));
+    let serial = server.serial();
     dns.check_write(&host(ZONE), MARK).await.unwrap();
-    assert_eq!(knot.serial(), serial);
+    assert_eq!(server.serial(), serial);
 }
 
-#[tokio::test]
-#[ignore = "needs knot"]
-async fn second_of_two_crossing_removals_is_refused() {
-    let knot = Knot::start();
-    let (dns, set) = (writer(&knot), a(ZONE));
-    knot.add(ZONE, "A", "192.0.2.1");
-    knot.add(ZONE, "A", "192.0.2.2");
+async fn second_of_two_crossing_removals_is_refused(software: Software) {
+    let server = software.start(&[ZONE]);
+    let (dns, set) = (writer(&server), a(ZONE));
+    server.add(ZONE, "A", "192.0.2.1");
+    server.add(ZONE, "A", "192.0.2.2");
     let read = dns.list(&set).await.unwrap();
     dns.remove(&set, "192.0.2.1", Some(&read)).await.unwrap();
     assert_eq!(dns.remove(&set, "192.0.2.2", Some(&read)).await.unwrap_err().kind, ErrorKind::Conflict);
-    assert_eq!(knot.records(ZONE, "A"), values(&["192.0.2.2"]));
+    assert_eq!(server.records(ZONE, "A"), values(&["192.0.2.2"]));
 }
 
-#[tokio::test]
-#[ignore = "needs knot"]
-async fn foreign_text_in_several_strings_blocks_no_removal() {
-    let knot = Knot::start();
-    let (dns, set) = (writer(&knot), RecordSet::Marks(host(ZONE)));
-    knot.update(ZONE, "add _scrimp.example.com. 1 TXT \"by \" \"hand\"");
+async fn foreign_text_in_several_strings_blocks_no_removal(software: Software) {
+    let server = software.start(&[ZONE]);
+    let (dns, set) = (writer(&server), RecordSet::Marks(host(ZONE)));
+    server.update(ZONE, "add _scrimp.example.com. 1 TXT \"by \" \"hand\"");
     dns.add(&set, MARK).await.unwrap();
     assert_eq!(dns.remove(&set, MARK, Some(&values(&[MARK]))).await.unwrap_err().kind, ErrorKind::Conflict);
     dns.remove(&set, MARK, Some(&values(&[MARK, "by hand"]))).await.unwrap();
     assert_eq!(dns.list(&set).await, Ok(values(&["by hand"])));
 }
 
-#[tokio::test]
-#[ignore = "needs knot"]
-async fn zone_is_the_longest_one_of_the_server() {
-    let knot = Knot::start_with(closed_address(), &[ZONE, "eu.example.com", "_acme-challenge.example.com"]);
-    let dns = writer(&knot);
-    knot.add("alias.example.com", "CNAME", "eu.example.com.");
-    knot.add("us.example.com", "NS", "ns.example.org.");
+async fn zone_is_the_longest_one_of_the_server(software: Software) {
+    let server = software.start(&[ZONE, "eu.example.com", "_acme-challenge.example.com"]);
+    let dns = writer(&server);
+    server.add("alias.example.com", "CNAME", "eu.example.com.");
+    server.add("us.example.com", "NS", "ns.example.org.");
     for (name, zone) in [
         (ZONE, Some(ZONE)),
         ("a.b.example.com", Some(ZONE)),
@@ -94,33 +119,29 @@ async fn zone_is_the_longest_one_of_the_server() {
         assert_eq!(dns.zone(&host(name)).await, Ok(zone.map(host)), "{name}");
     }
     dns.add(&RecordSet::Challenges(host(ZONE)), "x").await.unwrap();
-    assert_eq!(knot.records("_acme-challenge.example.com", "TXT"), values(&["x"]));
+    assert_eq!(server.records("_acme-challenge.example.com", "TXT"), values(&["x"]));
     for name in ["example.org", "www.us.example.com"] {
         let error = dns.list(&a(name)).await.unwrap_err();
         assert_error(&error, ErrorKind::Refused, &format!("has no zone for {name}"), Key::Writer.secret());
     }
 }
 
-#[tokio::test]
-#[ignore = "needs knot"]
-async fn zone_is_looked_up_once() {
-    let knot = Knot::start();
-    let counter = relay(&knot, |_| {});
-    let dns = client_at(counter.address, &knot, Key::Writer);
+async fn zone_is_looked_up_once(software: Software) {
+    let server = software.start(&[ZONE]);
+    let counter = relay(&server, |_| {});
+    let dns = client_at(counter.address, &server, Key::Writer);
     for _ in 0..3 {
         dns.list(&a(ZONE)).await.unwrap();
     }
     assert_eq!(counter.accepted.load(Ordering::SeqCst), 4);
 }
 
-#[tokio::test]
-#[ignore = "needs knot"]
-async fn cname_is_an_error_unless_a_wildcard_makes_it() {
-    let knot = Knot::start();
-    let dns = writer(&knot);
-    knot.add(ZONE, "A", "192.0.2.9");
-    knot.add("www.example.com", "CNAME", "example.com.");
-    knot.add("*.example.com", "CNAME", "example.com.");
+async fn cname_is_an_error_unless_a_wildcard_makes_it(software: Software) {
+    let server = software.start(&[ZONE]);
+    let dns = writer(&server);
+    server.add(ZONE, "A", "192.0.2.9");
+    server.add("www.example.com", "CNAME", "example.com.");
+    server.add("*.example.com", "CNAME", "example.com.");
     let www = a("www.example.com");
     for error in [dns.list(&www).await.unwrap_err(), dns.add(&www, "192.0.2.1").await.unwrap_err()] {
         assert_error(&error, ErrorKind::Refused, "www.example.com is a CNAME", Key::Writer.secret());
@@ -132,26 +153,22 @@ async fn cname_is_an_error_unless_a_wildcard_makes_it() {
     }
 }
 
-#[tokio::test]
-#[ignore = "needs knot"]
-async fn address_of_a_wildcard_is_no_record_of_the_name() {
-    let knot = Knot::start();
-    let dns = writer(&knot);
-    knot.add("*.example.com", "A", "192.0.2.1");
+async fn address_of_a_wildcard_is_no_record_of_the_name(software: Software) {
+    let server = software.start(&[ZONE]);
+    let dns = writer(&server);
+    server.add("*.example.com", "A", "192.0.2.1");
     for name in ["www.example.com", "a.b.example.com"] {
-        assert_eq!(knot.records(name, "A"), values(&["192.0.2.1"]));
+        assert_eq!(server.records(name, "A"), values(&["192.0.2.1"]));
         assert_eq!(dns.list(&a(name)).await, Ok(values(&[])));
         dns.add(&a(name), "192.0.2.1").await.unwrap();
         assert_eq!(dns.list(&a(name)).await, Ok(values(&["192.0.2.1"])));
     }
 }
 
-#[tokio::test]
-#[ignore = "needs knot"]
-async fn wrong_key_is_named_by_its_file() {
-    let knot = Knot::start();
+async fn wrong_key_is_named_by_its_file(software: Software) {
+    let server = software.start(&[ZONE]);
     for key in [Key::Wrong, Key::Unknown] {
-        let (dns, file) = (client_at(knot.address(), &knot, key), knot.token(key));
+        let (dns, file) = (client_at(server.address(), &server, key), server.token(key));
         let expected = format!("the token in {} is refused", file.display());
         assert_error(&dns.list(&a(ZONE)).await.unwrap_err(), ErrorKind::Refused, &expected, key.secret());
         std::fs::write(&file, key.token().replace("sha256", "md5")).unwrap();
@@ -161,11 +178,9 @@ async fn wrong_key_is_named_by_its_file() {
     }
 }
 
-#[tokio::test]
-#[ignore = "needs knot"]
-async fn read_only_key_shows_in_the_write_check() {
-    let knot = Knot::start();
-    let dns = client_at(knot.address(), &knot, Key::Reader);
+async fn read_only_key_shows_in_the_write_check(software: Software) {
+    let server = software.start(&[ZONE]);
+    let dns = client_at(server.address(), &server, Key::Reader);
     assert_eq!(dns.list(&a(ZONE)).await, Ok(values(&[])));
     for result in [dns.check_write(&host(ZONE), MARK).await, dns.add(&a(ZONE), "192.0.2.1").await] {
         assert_error(
@@ -175,19 +190,17 @@ async fn read_only_key_shows_in_the_write_check() {
             Key::Reader.secret(),
         );
     }
-    assert_eq!(knot.serial(), 1);
+    assert_eq!(server.serial(), 1);
 }
 
-#[tokio::test]
-#[ignore = "needs knot"]
-async fn silent_or_closed_server_is_named() {
-    let (knot, silent) = (Knot::start(), TcpListener::bind("127.0.0.1:0").unwrap());
+async fn silent_or_closed_server_is_named(software: Software) {
+    let (server, silent) = (software.start(&[ZONE]), TcpListener::bind("127.0.0.1:0").unwrap());
     for (address, fault) in [(closed_address(), ": Connection refused"), (silent.local_addr().unwrap(), " within 30 s")]
     {
         if fault.contains("within") {
             tokio::time::pause();
         }
-        let error = client_at(address, &knot, Key::Writer).list(&a(ZONE)).await.unwrap_err();
+        let error = client_at(address, &server, Key::Writer).list(&a(ZONE)).await.unwrap_err();
         assert_error(
             &error,
             ErrorKind::Unavailable,
@@ -198,11 +211,9 @@ async fn silent_or_closed_server_is_named() {
 }
 
 /// The client must not accept a forged answer as the content of a record set, or as the confirmation of an update.
-#[tokio::test]
-#[ignore = "needs knot"]
-async fn forged_answers_are_not_believed() {
-    let knot = Knot::start();
-    knot.add(ZONE, "A", "192.0.2.1");
+async fn forged_answers_are_not_believed(software: Software) {
+    let server = software.start(&[ZONE]);
+    server.add(ZONE, "A", "192.0.2.1");
     let forgeries: [fn(&mut Vec<u8>); 4] = [
         // Another response code: NXDOMAIN for a query, NXRRSET for an update.
         |answer| answer[3] |= if answer[2] & 0x78 == 0 { 3 } else { 8 },
@@ -219,12 +230,12 @@ async fn forged_answers_are_not_believed() {
         for is_update in [false, true] {
             // Leave the first answer intact, because the client finds the zone with it.
             let count = AtomicUsize::new(0);
-            let forger = relay(&knot, move |answer| {
+            let forger = relay(&server, move |answer| {
                 if count.fetch_add(1, Ordering::SeqCst) > 0 {
                     forge(answer);
                 }
             });
-            let dns = client_at(forger.address, &knot, Key::Writer);
+            let dns = client_at(forger.address, &server, Key::Writer);
             let result =
                 if is_update { dns.add(&a(ZONE), "192.0.2.1").await } else { dns.list(&a(ZONE)).await.map(drop) };
             assert_error(&result.unwrap_err(), ErrorKind::Unavailable, " sends a", Key::Writer.secret());
