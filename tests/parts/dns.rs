@@ -43,6 +43,11 @@ fn assert_error(error: &ProviderError, kind: ErrorKind, part: &str, secret: &str
 /// Adds and removes values in each kind of record set of these names. `stored` reads a set from the provider without
 /// the client under test.
 async fn assert_round_trips(dns: &Dns, names: &[&str], stored: impl Fn(&RecordSet) -> Values) {
+    assert_round_trips_with_ttl(dns, names, 77, stored).await;
+}
+
+/// Like [`assert_round_trips`], for a client that writes records with `ttl` seconds.
+async fn assert_round_trips_with_ttl(dns: &Dns, names: &[&str], ttl: u32, stored: impl Fn(&RecordSet) -> Values) {
     for name in names.iter().copied().map(host) {
         for (set, [first, second]) in [
             (RecordSet::A(name.clone()), ["192.0.2.1", "192.0.2.2"]),
@@ -59,7 +64,7 @@ async fn assert_round_trips(dns: &Dns, names: &[&str], stored: impl Fn(&RecordSe
                 dns.add(&set, value).await.unwrap();
             }
             expect(&[first, second]).await;
-            assert!(matches!(dns.read(&set).await.unwrap().ttl, None | Some(77)), "{set}");
+            assert_eq!(dns.read(&set).await.unwrap().ttl.unwrap_or(ttl), ttl, "{set}");
             dns.remove(&set, first, Some(&values(&[first, second]))).await.unwrap();
             dns.remove(&set, first, None).await.unwrap();
             expect(&[second]).await;

@@ -1,6 +1,8 @@
-//! Fakes of the APIs of Hetzner and DigitalOcean, with one floating IP address. They follow the providers' references:
-//! lists are paginated, and assigning the address starts an action that completes after the response. The JSON bodies
-//! are modelled on the tests of the client libraries hcloud-python, godo and pydo, with fewer fields.
+//! Fakes of the APIs of Hetzner and DigitalOcean, with one floating IP address. Lists are paginated, and assigning the
+//! address starts an action that completes after the response. The JSON bodies have fewer fields than the real ones.
+//!
+//! `[spec: ID]` cites an operation or a chapter of <https://docs.hetzner.cloud/cloud.spec.json> or of
+//! github.com/digitalocean/openapi. `[assumed]` marks a habit without a source.
 
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -12,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::{Value, json};
 
-use crate::{Message, Origin, free_port};
+use crate::{Message, Origin, free_port, specification};
 
 /// The token that may read and write.
 pub const TOKEN: &str = "s3cr3tT0kenThatMayWrite";
@@ -106,7 +108,7 @@ struct State {
     servers: Vec<(String, IpAddr)>,
     /// The server that has the floating address, as an index into `servers`.
     holder: Option<usize>,
-    /// Whether each action has succeeded, or `None` while it runs. An action's id is its index.
+    /// Whether each action has succeeded, or `None` while it runs. An action's id is its index plus 1.
     actions: Vec<Option<bool>>,
     action_time: Duration,
     fault: Option<Fault>,
@@ -247,20 +249,23 @@ fn respond(shared: &Arc<Mutex<State>>, request: &Message) -> Vec<u8> {
     let assigns = state.server_in(&body).map(|index| state.servers[index].0.clone());
     state.calls.push(Call { at: Instant::now(), method: method.to_owned(), target: target.to_owned(), assigns });
 
+    let content_type = request.field("content-type").unwrap_or_default();
+    specification::record(state.provider.name(), method, target, content_type, &request.body);
+
+    // The statuses of errors are in [spec: Errors] and [spec: components/responses]. DigitalOcean's 403 is [assumed].
     let may_not_write = token != TOKEN && method != "GET";
-    let mut headers = String::new();
+    let mut headers = rate_headers(3599, 1);
     let (status, reply) = match (state.fault, state.provider) {
         (Some(Fault::Silent), _) => return Vec::new(),
         (Some(Fault::Body(body)), _) => return crate::ok(body),
         (Some(Fault::Down), _) => state.error(503, "unavailable", &format!("no backend\nfor {token}")),
         (Some(Fault::RetryAfter(seconds)), _) => {
             headers = format!("retry-after: {seconds}\r\n");
-            state.error(429, "rate_limit_exceeded", "limit reached")
+            state.rate_limit_error()
         }
         (Some(Fault::ResetIn(seconds)), _) => {
-            let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
-            headers = format!("ratelimit-remaining: 0\r\nratelimit-reset: {}\r\n", now + seconds);
-            state.error(429, "rate_limit_exceeded", "limit reached")
+            headers = rate_headers(0, seconds);
+            state.rate_limit_error()
         }
         _ if ![TOKEN, READ_ONLY_TOKEN].contains(&token) => state.error(401, "unauthorized", "unable to authenticate"),
         (_, Provider::Hetzner) if may_not_write => {
@@ -274,6 +279,12 @@ fn respond(shared: &Arc<Mutex<State>>, request: &Message) -> Vec<u8> {
     let length = reply.len();
     format!("HTTP/1.1 {status} x\r\n{headers}content-type: application/json\r\ncontent-length: {length}\r\n\r\n{reply}")
         .into_bytes()
+}
+
+/// Returns the headers about the rate limit, which both APIs send with each response [spec: Rate Limit].
+fn rate_headers(remaining: u32, seconds_to_reset: u64) -> String {
+    let reset = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() + seconds_to_reset;
+    format!("ratelimit-limit: 3600\r\nratelimit-remaining: {remaining}\r\nratelimit-reset: {reset}\r\n")
 }
 
 impl State {
@@ -295,7 +306,7 @@ impl State {
             }
             (Hetzner, "GET" | "PUT", ["floating_ips", id]) if *id == address_id => {
                 if method == "PUT" && *body != json!({ "name": ADDRESS_NAME }) {
-                    return self.error(400, "invalid_input", "this would change the address");
+                    return self.error(422, "invalid_input", "this would change the address");
                 }
                 (200, json!({ "floating_ip": self.floating_ip() }))
             }
@@ -315,7 +326,7 @@ impl State {
             (Hetzner, "GET", ["actions", id]) | (DigitalOcean, "GET", ["reserved_ips", _, "actions", id])
                 if self.fault != Some(Fault::ActionUnknown) =>
             {
-                (200, self.action(id.parse().unwrap()))
+                (200, self.action(id.parse::<usize>().unwrap() - 1))
             }
             _ => self.error(404, "not_found", "The resource you were accessing could not be found."),
         }
@@ -336,23 +347,34 @@ impl State {
     /// `action_time`.
     fn assign(&mut self, shared: &Arc<Mutex<Self>>, body: &Value) -> Reply {
         let is_hetzner = self.provider == Provider::Hetzner;
+
+        // Hetzner's code is in [spec: Errors]. DigitalOcean's status for an invalid action is [assumed].
         let Some(server) = self.server_in(body) else {
-            return self.error(422, "unprocessable_entity", "invalid action or server");
+            let code = if is_hetzner { "invalid_input" } else { "unprocessable_entity" };
+            return self.error(422, code, "invalid action or server");
         };
 
+        // A running action locks the address [spec: Errors], [github.com/digitalocean/doctl/issues/493].
         if self.fault == Some(Fault::Locked) || self.actions.contains(&None) {
             return if is_hetzner {
                 self.error(423, "locked", "the item is locked, because another action is running")
             } else {
-                self.error(422, "unprocessable_entity", "Droplet already has a pending event.")
+                self.error(422, "unprocessable_entity", "The floating IP already has a pending event.")
             };
         }
 
-        if !is_hetzner && self.holder == Some(server) {
-            return self.error(422, "unprocessable_entity", "The reserved IP is already assigned to this Droplet.");
+        // Hetzner's error is in [spec: assign_floating_ip]. It is [assumed] to mean the same server, because users move
+        // addresses without unassigning them [github.com/cbeneke/hcloud-fip-controller/issues/36]. DigitalOcean's error
+        // is [assumed].
+        if self.holder == Some(server) {
+            return if is_hetzner {
+                self.error(422, "floating_ip_assigned", "The Floating IP is already assigned")
+            } else {
+                self.error(422, "unprocessable_entity", "The reserved IP is already assigned to this Droplet.")
+            };
         }
 
-        let id = self.actions.len();
+        let index = self.actions.len();
         self.actions.push(None);
 
         if self.fault != Some(Fault::ActionHangs) {
@@ -370,7 +392,7 @@ impl State {
                 }
 
                 let mut state = shared.lock().unwrap();
-                state.actions[id] = Some(succeeds);
+                state.actions[index] = Some(succeeds);
                 if succeeds {
                     state.holder = Some(server);
                     state.moves.push((requested, name));
@@ -378,21 +400,23 @@ impl State {
             });
         }
 
-        (201, self.action(id))
+        (201, self.action(index))
     }
 
-    fn action(&self, id: usize) -> Value {
+    /// Returns an action [spec: get_action], [spec: reservedIPsActions_get].
+    fn action(&self, index: usize) -> Value {
         let [running, done, failed] = match self.provider {
             Provider::Hetzner => ["running", "success", "error"],
             Provider::DigitalOcean => ["in-progress", "completed", "errored"],
         };
-        let status = self.actions[id].map_or(running, |succeeded| if succeeded { done } else { failed });
+        let status = self.actions[index].map_or(running, |succeeded| if succeeded { done } else { failed });
         let error = (status == "error").then(|| json!({ "code": "action_failed", "message": "Action failed" }));
 
-        let mut action = json!({ "id": id, "status": status });
+        let mut action = json!({ "id": index + 1, "status": status });
         if self.provider == Provider::Hetzner {
+            action["command"] = json!("assign_floating_ip");
             action["error"] = json!(error);
-            action["finished"] = json!(self.actions[id].map(|_| "2025-03-04T05:06:07+00:00"));
+            action["finished"] = json!(self.actions[index].map(|_| "2025-03-04T05:06:07+00:00"));
             action["resources"] = json!([{ "id": ADDRESS_ID, "type": "floating_ip" }]);
         }
 
@@ -445,12 +469,13 @@ impl State {
         json!({ "id": id, "name": name, "status": "active", "kernel": null, "networks": { "v4": v4, "v6": v6 } })
     }
 
-    /// Returns the page of `all` that `query` selects. Its items are under the JSON key `key`.
+    /// Returns the page of `all` that `query` selects. Its items are under the JSON key `key` [spec: Pagination].
     fn page(&self, key: &str, all: &[Value], query: &str) -> Reply {
         let number = |name: &str| query.split('&').find_map(|part| part.strip_prefix(name)?.parse::<usize>().ok());
+        let size_default = if self.provider == Provider::Hetzner { 25 } else { 20 };
         let size_max = if self.provider == Provider::Hetzner { 50 } else { 200 };
         let page = number("page=").unwrap_or(1);
-        let size = number("per_page=").unwrap_or(20).min(size_max);
+        let size = number("per_page=").unwrap_or(size_default).min(size_max);
 
         let items: Vec<&Value> = all.iter().skip((page - 1) * size).take(size).collect();
         let next = (page * size < all.len()).then_some(page + 1);
@@ -466,6 +491,13 @@ impl State {
 
         reply[key] = json!(items);
         (200, reply)
+    }
+
+    fn rate_limit_error(&self) -> Reply {
+        match self.provider {
+            Provider::Hetzner => self.error(429, "rate_limit_exceeded", "limit of 3600 requests per hour reached"),
+            Provider::DigitalOcean => self.error(429, "too_many_requests", "API rate limit exceeded."),
+        }
     }
 
     fn error(&self, status: u16, code: &str, message: &str) -> Reply {

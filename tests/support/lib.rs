@@ -45,6 +45,7 @@ mod running;
 pub mod s3;
 pub mod site;
 mod sockets;
+pub mod specification;
 pub mod stub_s3;
 pub mod systemd;
 pub mod tls;
