@@ -18,3 +18,4 @@ mod paths;
 mod pools;
 mod public_address;
 mod seed;
+mod specifications;
