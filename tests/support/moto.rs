@@ -1,11 +1,13 @@
-//! Runs moto, a mock of the AWS APIs. It checks neither signatures nor permissions.
+//! Runs moto, a mock of the AWS APIs. It checks neither signatures nor permissions, so botocore checks the former.
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::process::Stdio;
 use std::time::Duration;
 
-use crate::{Running, free_port, require, until_within};
+use serde_json::{Value, json};
+
+use crate::{Message, Running, free_port, repository, require, until_within};
 
 pub const REGION: &str = "eu-central-1";
 
@@ -116,6 +118,29 @@ impl Moto {
         assert!(matches!(response.split(' ').nth(1), Some("200" | "201")), "{line} {body}: {response}");
         response
     }
+}
+
+/// Asserts that `requests` equal those that botocore builds for `calls`, and that botocore computes the same signatures
+/// with the credentials of [`ENVIRONMENT`]. A call is the name of an operation of `service`, and its parameters.
+pub fn assert_equal_to_botocore(service: &str, requests: &[Message], calls: &[(&str, Value)]) {
+    assert_eq!(requests.len(), calls.len(), "{requests:#?}");
+    let pairs = requests.iter().zip(calls).map(|(request, (operation, parameters))| {
+        json!({
+            "operation": operation, "parameters": parameters,
+            "line": request.line, "headers": request.fields, "body": request.text()
+        })
+    });
+
+    let output = require::command("python3")
+        .arg(repository("tests/tools/compare_botocore.py"))
+        .args([service, &pairs.collect::<Value>().to_string()])
+        .env("PYTHONPATH", require::tool("moto"))
+        .env("PYTHONDONTWRITEBYTECODE", "1")
+        .envs(ENVIRONMENT)
+        .env("AWS_DEFAULT_REGION", REGION)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// Returns the text of the first XML element with this name, unless it is empty.

@@ -4,8 +4,9 @@ use std::sync::{Arc, Mutex};
 
 use scrimp_provider::ErrorKind;
 use scrimp_provider::dns::{Dns, DnsProvider, RecordSet, Values};
-use support::moto::{ENVIRONMENT, Moto};
-use support::{Origin, ok};
+use serde_json::json;
+use support::moto::{ENVIRONMENT, Moto, assert_equal_to_botocore};
+use support::{Message, Origin, ok};
 
 use super::{MARK, NAMES, a, assert_error, assert_round_trips, client, has_environment, host, values};
 
@@ -58,8 +59,7 @@ fn response(action: &str, content: &str) -> Vec<u8> {
 /// A fake with one public zone and two A records. Its responses have the shapes in the tests of boto and lego.
 struct Fake {
     dns: Dns,
-    /// The method, the path and the body of each request.
-    requests: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<Message>>>,
     _server: Origin,
 }
 
@@ -67,10 +67,10 @@ impl Fake {
     /// Starts the fake, which responds to each change with `status` and `body`. `extra` is an additional XML element of
     /// the record set.
     fn start(extra: &'static str, status: u16, body: &'static str) -> Self {
-        let requests = Arc::<Mutex<Vec<String>>>::default();
+        let requests = Arc::<Mutex<Vec<Message>>>::default();
         let seen = Arc::clone(&requests);
         let server = Origin::http(move |request| {
-            seen.lock().unwrap().push(format!("{} {}", request.line, request.text()));
+            seen.lock().unwrap().push(request.clone());
             Some(if request.line.starts_with("POST") {
                 format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into_bytes()
             } else if request.line.contains("/change/") {
@@ -102,9 +102,44 @@ impl Fake {
         Self { dns, requests, _server: server }
     }
 
+    /// Returns the method, the path and the body of each request that contains `part`.
     fn requests(&self, part: &str) -> Vec<String> {
-        self.requests.lock().unwrap().iter().filter(|request| request.contains(part)).cloned().collect()
+        let requests = self.requests.lock().unwrap();
+        let texts = requests.iter().map(|request| format!("{} {}", request.line, request.text()));
+        texts.filter(|text| text.contains(part)).collect()
     }
+}
+
+#[tokio::test]
+#[ignore = "interop: needs moto"]
+async fn requests_equal_those_of_botocore() {
+    if !has_environment("route53::requests_equal_those_of_botocore", &ENVIRONMENT) {
+        return;
+    }
+    let fake = Fake::start("", 200, "<R><ChangeInfo><Id>/change/C1</Id><Status>PENDING</Status></ChangeInfo></R>");
+    fake.dns.remove(&a(ZONE), "192.0.2.1", None).await.unwrap();
+    fake.dns.add(&RecordSet::Challenges(host(ZONE)), "a<b&c").await.unwrap();
+
+    let list = |name: &str| json!({ "HostedZoneId": "Z1", "StartRecordName": name, "MaxItems": "100" });
+    let batch = |changes| json!({ "HostedZoneId": "Z1", "ChangeBatch": { "Changes": changes } });
+    let change = |action: &str, name: &str, record_type: &str, ttl: u32, values: &[&str]| {
+        let records = Vec::from_iter(values.iter().map(|value| json!({ "Value": value })));
+        let set = json!({ "Name": name, "Type": record_type, "TTL": ttl, "ResourceRecords": records });
+        json!({ "Action": action, "ResourceRecordSet": set })
+    };
+    let old = change("DELETE", "example.com.", "A", 300, &["192.0.2.1", "192.0.2.2"]);
+    let new = change("CREATE", "example.com.", "A", 300, &["192.0.2.2"]);
+    let challenge = change("CREATE", "_acme-challenge.example.com.", "TXT", 77, &["\"a<b&c\""]);
+
+    let calls = [
+        ("ListHostedZonesByName", json!({ "DNSName": "example.com." })),
+        ("ListResourceRecordSets", list("example.com.")),
+        ("ChangeResourceRecordSets", batch(vec![old, new])),
+        ("ListResourceRecordSets", list("_acme-challenge.example.com.")),
+        ("ChangeResourceRecordSets", batch(vec![challenge])),
+        ("GetChange", json!({ "Id": "C1" })),
+    ];
+    assert_equal_to_botocore("route53", &fake.requests.lock().unwrap(), &calls);
 }
 
 #[tokio::test]

@@ -1,12 +1,14 @@
 //! Elastic IPs. The client takes its credentials from the environment, so it runs in a child process.
 
 use std::process::Command;
+use std::sync::{Arc, Mutex};
 use std::{env, fs};
 
 use scrimp_provider::floating::{FloatingIp, FloatingProvider, FloatingSettings, MachineId};
+use serde_json::json;
 use support::metadata::Metadata;
 use support::moto::{self, Moto};
-use support::{Origin, closed_address, ok};
+use support::{Message, Origin, closed_address, ok};
 use tempfile::NamedTempFile;
 
 use super::FLOATING;
@@ -76,6 +78,37 @@ fn elastic_ip_moves_between_instances() {
     let expected = [b.as_str(), "permitted", "free", "taken", &at_a, "permitted", &at_a, "taken", &at_b];
     assert_eq!(call(&endpoint, &steps, &[]), expected);
     assert_eq!(moto.holder(FLOATING), Some(b));
+}
+
+#[test]
+#[ignore = "interop: needs moto"]
+fn requests_equal_those_of_botocore() {
+    let requests = Arc::<Mutex<Vec<Message>>>::default();
+    let seen = Arc::clone(&requests);
+    let api = Origin::http(move |request| {
+        seen.lock().unwrap().push(request.clone());
+        if !request.text().contains("DescribeInstances") {
+            return Some(ok(ADDRESSES));
+        }
+
+        let next = if request.text().contains("NextToken") { "" } else { "a+b/c=" };
+        Some(ok(&format!("<R><reservationSet/><nextToken>{next}</nextToken></R>")))
+    });
+    call(&format!("http://{}", api.address), "find 10.0.0.2,holder,check i-2,take i-2", &[]);
+
+    let running = json!([{ "Name": "instance-state-name", "Values": ["running"] }]);
+    let association = json!({ "AllocationId": "eipalloc-1", "InstanceId": "i-2", "AllowReassociation": true });
+    let mut dry_run = association.clone();
+    dry_run["DryRun"] = json!(true);
+
+    let calls = [
+        ("DescribeInstances", json!({ "Filters": running, "MaxResults": 100 })),
+        ("DescribeInstances", json!({ "Filters": running, "MaxResults": 100, "NextToken": "a+b/c=" })),
+        ("DescribeAddresses", json!({ "PublicIps": [FLOATING] })),
+        ("AssociateAddress", dry_run),
+        ("AssociateAddress", association),
+    ];
+    moto::assert_equal_to_botocore("ec2", &requests.lock().unwrap(), &calls);
 }
 
 /// The responses come from the tests of botocore: a value that is not set is empty or missing, and unrelated lists have
