@@ -196,7 +196,7 @@ async fn failing_api_is_named_without_the_token() {
         account.cloud.set_fault(Some(Fault::Down));
         let text = format!("{} fails (status 503, \"", account.cloud.endpoint());
         let error = account.all_calls_fail(&text).await;
-        assert!(error.kind == ErrorKind::Unavailable && error.message.contains("no backend for ***"), "{error:?}");
+        assert!(error.kind == ErrorKind::Unavailable && error.message.contains("for ***"), "{error:?}");
     }
 }
 

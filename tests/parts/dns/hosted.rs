@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use scrimp_provider::dns::{RecordSet, Service, Values};
 use scrimp_provider::{ErrorKind, ProviderError};
+use support::eventually_async;
 
 use self::apis::{Account, ZONE};
 use self::fake::{Fake, Fault, READ_ONLY_TOKEN, SECRET, TOKEN, TRUSTED, ttl_of};
@@ -242,7 +243,8 @@ async fn set_at_hetzner_with_another_ttl_gets_the_value() {
 
         dns.add(&a(ZONE), "192.0.2.2").await.unwrap();
         assert_eq!(fake.stored(&a(ZONE)), values(&["192.0.2.1", "192.0.2.2"]));
-        assert_eq!(dns.read(&a(ZONE)).await.unwrap().ttl, Some(ttl_of("hetzner")), "{ttl:?}");
+        let listed_ttl = dns.read(&a(ZONE)).await.unwrap().ttl.map(u64::from);
+        assert_eq!(listed_ttl, ttl.or(Some(86_400)), "the set keeps its TTL");
     }
 }
 
@@ -259,6 +261,66 @@ async fn failed_or_locked_action_at_hetzner_is_an_error() {
     fake.state().account.actions.writes_until_lock = Some(0);
     let error = dns.add(&a(ZONE), "192.0.2.1").await.unwrap_err();
     assert_error(&error, ErrorKind::Conflict, "there is already an Action running", SECRET);
+}
+
+#[tokio::test]
+#[ignore = "needs namespaces"]
+async fn removal_waits_for_a_lock_unless_another_address_is_gone() {
+    let Some(fake) = Fake::start("removal_waits_for_a_lock_unless_another_address_is_gone") else { return };
+    let set = a(ZONE);
+
+    for is_other_gone in [false, true] {
+        let dns = fake.client("hetzner", TOKEN);
+        fake.add(ZONE, "A", "192.0.2.1", None);
+        fake.add(ZONE, "A", "192.0.2.2", None);
+        fake.state().account.actions.writes_until_lock = Some(0);
+
+        let unlock = async {
+            eventually_async("the first write is refused", async || fake.writes() > 0).await;
+            let mut state = fake.state();
+            state.account.actions.writes_until_lock = None;
+            if is_other_gone {
+                state.account.records.pop();
+            }
+        };
+        let (removed, ()) = tokio::join!(dns.remove(&set, "192.0.2.1", None), unlock);
+
+        assert_eq!(removed.err().map(|error| error.kind), is_other_gone.then_some(ErrorKind::Conflict));
+        assert_eq!(fake.stored(&set), values(&[if is_other_gone { "192.0.2.1" } else { "192.0.2.2" }]));
+    }
+}
+
+/// The codes are from the table of errors in Hetzner's specification.
+#[tokio::test]
+#[ignore = "needs namespaces"]
+async fn error_code_at_hetzner_overrides_the_status() {
+    let Some(fake) = Fake::start("error_code_at_hetzner_overrides_the_status") else { return };
+    for (status, body, kind) in [
+        (423, r#"{"error":{"code":"protected"}}"#, ErrorKind::Refused),
+        (409, r#"{"error":{"code":"uniqueness_error"}}"#, ErrorKind::Refused),
+        (403, r#"{"error":{"code":"resource_limit_exceeded"}}"#, ErrorKind::Refused),
+        (403, r#"{"error":{"code":"maintenance"}}"#, ErrorKind::Unavailable),
+    ] {
+        let dns = fake.client("hetzner", TOKEN);
+        fake.state().faulty_method = Some("POST");
+        fake.state().fault = Some(Fault::Body(status, body));
+
+        let error = dns.add(&a(ZONE), "192.0.2.1").await.unwrap_err();
+        assert!(error.kind == kind && !error.message.contains("token"), "{error:?}");
+        assert_eq!(fake.writes(), 1, "{body}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs namespaces"]
+async fn lost_creation_is_not_sent_again() {
+    let Some(fake) = Fake::start("lost_creation_is_not_sent_again") else { return };
+    let dns = fake.client("digitalocean", TOKEN);
+    fake.state().lost = "POST";
+
+    let error = dns.add(&a(ZONE), "192.0.2.1").await.unwrap_err();
+    assert_error(&error, ErrorKind::Unavailable, "does not respond", SECRET);
+    assert_eq!(fake.writes(), 1);
 }
 
 /// Vultr accepts a token only from a list of addresses. The text is from github.com/vultr/vultr-csi/issues/97.
