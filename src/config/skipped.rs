@@ -95,7 +95,7 @@ pub fn load_for_start(sources: &Sources<'_>, role: Role) -> Result<Config, Confi
         return Ok(config);
     }
 
-    // If the site cannot be skipped, the node fails when it opens the port. That is no error of the configuration.
+    // If the site cannot be skipped, the node fails when it opens the port. The configuration is still valid.
     Ok(skip_sites(sources, role).unwrap_or(config))
 }
 

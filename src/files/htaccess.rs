@@ -19,9 +19,9 @@ const BYTES_MAX: u64 = 1 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Access {
     Open,
-    /// It denies all clients, and grants nothing.
+    /// The file denies all clients, and grants nothing.
     Closed,
-    /// It denies only some clients, files or methods.
+    /// The file denies only some clients, files or methods.
     Restricted,
 }
 

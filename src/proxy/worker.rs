@@ -201,7 +201,7 @@ impl Worker {
             let may_evict_busy = has_waited || self.idle_clients.is_empty();
             let count_min = if may_evict_busy { 0 } else { FLOOD_CONNECTIONS };
             if !admission.clients.evict_from_busiest(address, count_min) {
-                // The client may want another site than the one that holds the slots. Only its request can tell.
+                // One site may hold all slots. Read the client's request, to learn whether it is for another site.
                 let is_contested = admission.clients.are_mostly_routed() && self.has_several_sites();
                 return if is_contested { Slot::take_provisional(admission, address) } else { None };
             }

@@ -113,7 +113,7 @@ pub(crate) struct Admission {
     /// Notified when a slot becomes free.
     pub(crate) room: Notify,
     /// Notified when a regular slot becomes free. It is separate from `room`, so that the clients in provisional slots
-    /// take no notification from those that have no slot yet.
+    /// do not consume the notifications for clients without a slot.
     pub(crate) regular_room: Notify,
     /// Notified when a client waits for a slot and its worker has no idle client to evict.
     pub(crate) room_requested: Notify,

@@ -17,8 +17,8 @@ use crate::limit::memory::victims::Candidate;
 /// of the number of connections. An address with a quarter of all connections is missed once in 100 million times.
 const DRAWS: usize = 64;
 
-/// A site takes a connection only from one that has this many times as many. With a lower factor, the noise of the sample
-/// would let two equal sites evict each other's requests.
+/// A site evicts a connection only if the other site has three times as many. With a lower factor, the noise of the
+/// sample would let two equal sites evict each other's requests.
 const MUCH_LARGER: usize = 3;
 
 /// All open client connections. The lock is taken when a connection is opened or closed, and never for a request.

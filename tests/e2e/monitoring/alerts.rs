@@ -336,7 +336,7 @@ fn ejected_backend_recovers_only_when_it_has_served() {
     lb.wait_ready_backends("web", 2);
     lb.wait_problem(&["is still open: web of web2"]);
 
-    // A 404 is no recovery. Wait for longer than a new process holds old alerts back, plus the setting `after`.
+    // A 404 is not a recovery. Wait for longer than a new process holds old alerts back, plus the setting `after`.
     status.store(404, Ordering::SeqCst);
     (0..50).for_each(|_| send(site.listen, "GET /favicon.ico"));
     std::thread::sleep(Duration::from_secs(15));
