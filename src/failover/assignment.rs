@@ -29,6 +29,24 @@ pub enum Assignment {
     Last,
 }
 
+/// Whether the public name servers have the records that the DNS provider lists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PublicDns {
+    /// No difference is known.
+    Agrees {
+        /// The time until which resolvers may still cache an earlier difference: its end plus the TTL plus 5 s.
+        cached_until: Option<Instant>,
+    },
+    /// A name server differs, so a removed record may still be in use.
+    Differs,
+}
+
+impl Default for PublicDns {
+    fn default() -> Self {
+        Self::Agrees { cached_until: None }
+    }
+}
+
 /// The balancer that holds a floating address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldBy {

@@ -25,7 +25,7 @@ use self::calls::Calls;
 use self::report::Reads;
 use crate::core::{Core, DnsSetup, Event, Facts, FloatingSetup, Setup};
 use crate::probes::Probes;
-use crate::{Assignment, Holders, Settings};
+use crate::{Assignment, Holders, PublicDns, Settings};
 
 /// The channels between the failover and the other parts of a balancer. Each has one writer.
 #[derive(Debug, Clone)]
@@ -40,7 +40,7 @@ pub struct Handle {
     /// Whether a floating IP address or a DNS record leads new clients to this balancer.
     pub assignment: watch::Sender<Assignment>,
     /// Whether the public name servers of a DNS name differ from its provider, so that they may lead clients here.
-    pub has_dns_mismatch: watch::Sender<bool>,
+    pub public_dns: watch::Sender<PublicDns>,
     /// Which balancer holds each floating IP address.
     pub holders: watch::Sender<Holders>,
     /// Counts how often this balancer has unexpectedly lost its floating IP address or DNS record.
@@ -63,7 +63,7 @@ impl Handle {
             probes: watch::Sender::default(),
             suspects: watch::Sender::default(),
             assignment: watch::Sender::new(if settings.is_on() { Assignment::Last } else { Assignment::Unmanaged }),
-            has_dns_mismatch: watch::Sender::default(),
+            public_dns: watch::Sender::default(),
             holders: watch::Sender::default(),
             losses: watch::Sender::default(),
             records_added: watch::Sender::default(),

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use scrimp_model::name::NodeName;
 use scrimp_report::balancers::OtherBalancer;
 
-use crate::assignment::{Assignment, CACHE_MARGIN};
+use crate::assignment::{Assignment, CACHE_MARGIN, PublicDns};
 
 /// How long a leaving balancer waits until its floating IP has moved or its DNS records are removed. With DNS records
 /// the TTL is added, because some providers confirm a change only after a minute.
@@ -36,12 +36,11 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(8);
 /// The inputs that decide whether and when a draining or stopping balancer can hand its clients over to other
 /// balancers.
 #[derive(Debug, Clone, Copy)]
-#[expect(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
 pub struct Facts {
     /// Whether this balancer has the floating IP or a DNS record, and so gets new clients.
     pub assignment: Assignment,
     /// Whether the public name servers differ from the DNS provider, so that a removed record may still be in use.
-    pub has_dns_mismatch: bool,
+    pub public_dns: PublicDns,
     /// The TTL of this balancer's DNS records. `None` if it manages none.
     pub ttl: Option<Duration>,
     /// Whether the cloud has sent a termination notice for this machine.
@@ -66,7 +65,7 @@ impl Facts {
     ) -> Self {
         let has_substitute = others.iter().any(|other| other.is_ready() && !other.is_stopping);
         let has_lower_name = others.iter().any(|other| other.is_present() && other.name < *name);
-        Self { assignment, has_dns_mismatch: false, ttl, has_notice, has_substitute, has_lower_name }
+        Self { assignment, public_dns: PublicDns::default(), ttl, has_notice, has_substitute, has_lower_name }
     }
 }
 
@@ -229,10 +228,15 @@ impl Leave {
             return if now < end { Stage::Moving(end) } else { Stage::Stuck };
         }
 
+        // Resolvers cache an address from a name server that lagged, so the TTL counts from the end of that lag.
+        if let (PublicDns::Agrees { cached_until }, false) = (facts.public_dns, is_finished) {
+            self.cached_until = self.cached_until.max(cached_until);
+        }
+
         match self.cached_until {
             Some(end) if now < end => Stage::Cached(end),
             _ if now < since + SETTLE_TIME && !is_finished => Stage::Moving(since + SETTLE_TIME),
-            _ if facts.has_dns_mismatch && !is_finished => Stage::Stuck,
+            _ if facts.public_dns == PublicDns::Differs && !is_finished => Stage::Stuck,
             _ => Stage::Gone,
         }
     }
@@ -263,7 +267,7 @@ mod tests {
     const TTL: Option<Duration> = Some(Duration::from_secs(60));
     const HELD: Facts = Facts {
         assignment: Assignment::Held,
-        has_dns_mismatch: false,
+        public_dns: PublicDns::Agrees { cached_until: None },
         ttl: None,
         has_notice: false,
         has_substitute: true,
@@ -313,10 +317,14 @@ mod tests {
     #[test]
     fn drain_is_stuck_while_the_name_servers_differ() {
         let mut leave = leaving(Leave::begin_drain);
-        let differing = Facts { has_dns_mismatch: true, ..cached(66) };
+        let differing = Facts { public_dns: PublicDns::Differs, ..cached(66) };
 
         assert_eq!([1, 66].map(|now| leave.update(&differing, at(now))), [Cached(at(66)), Stuck]);
-        assert_eq!([cached(66), differing].map(|facts| leave.update(&facts, at(70))), [Gone, Gone]);
+
+        // The TTL begins again when the name servers have caught up. A finished drain stays finished.
+        let caught_up = |until| Facts { public_dns: PublicDns::Agrees { cached_until: Some(at(until)) }, ..differing };
+        assert_eq!([70, 135].map(|now| leave.update(&caught_up(135), at(now))), [Cached(at(135)), Gone]);
+        assert_eq!([differing, caught_up(200)].map(|facts| leave.update(&facts, at(140))), [Gone, Gone]);
     }
 
     #[test]

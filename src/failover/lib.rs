@@ -8,5 +8,5 @@ pub mod probes;
 mod settings;
 pub mod standby;
 
-pub use assignment::{Assignment, HeldBy, Holders};
+pub use assignment::{Assignment, HeldBy, Holders, PublicDns};
 pub use settings::{Records, Settings};

@@ -1,14 +1,15 @@
 //! Checks that clients see the failover's DNS records. A provider also accepts changes to a zone that is not delegated
 //! to it, so its API cannot tell. The check writes nothing: it queries the name servers of the public delegation for
-//! the TXT marks of the records, and for addresses of this balancer that the provider no longer lists.
+//! the TXT marks of the records, and for addresses of balancers that the provider no longer lists.
 
 use std::collections::BTreeMap;
+use std::iter::zip;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use scrimp_model::name::{ClusterName, Hostname};
-use scrimp_provider::dns::{DnsSettings, RecordSet};
+use scrimp_provider::dns::RecordSet;
 use scrimp_report::balancers::Balancers;
 use scrimp_report::failover::FailoverReport;
 use scrimp_report::problem::{Alerting, Kind, Problem};
@@ -18,6 +19,7 @@ use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use tokio::time::sleep;
 
 use super::Handle;
+use crate::assignment::{CACHE_MARGIN, PublicDns};
 use crate::core::mark;
 
 /// The public name servers of a name do not have the records that its provider lists.
@@ -35,8 +37,9 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Minimum time for which name servers may lag behind the provider before that is a problem.
 const LAG_MIN: Duration = Duration::from_secs(20);
 
-/// Maximum for that time at a provider with a longer known delay, so that the problem appears within a minute.
-const LAG_MAX: Duration = Duration::from_secs(50);
+/// Maximum for that time while no name server has a mark, so that a zone that is not delegated is a problem within a
+/// minute, even at a provider with a longer known delay.
+const DELEGATION_LAG_MAX: Duration = Duration::from_secs(50);
 
 /// The state of a name at the provider, as far as its name servers must reflect it.
 #[derive(Debug, PartialEq, Eq)]
@@ -44,8 +47,10 @@ struct Expected {
     name: Hostname,
     /// The TXT marks of the managed records.
     marks: Vec<String>,
-    /// The addresses of this balancer that have no record.
-    absent: Vec<IpAddr>,
+    /// The addresses of all records.
+    listed: Vec<IpAddr>,
+    /// The addresses of this balancer.
+    own: Vec<IpAddr>,
 }
 
 /// How the public name servers of a name differ from the provider.
@@ -53,14 +58,29 @@ struct Expected {
 enum Mismatch {
     /// No server of this delegation has any of the marks.
     NoMarks(Delegation),
-    /// A server has an address of this balancer that the provider does not list.
+    /// A server has an address of a balancer that the provider does not list.
     OldAddress { server: SocketAddr, address: IpAddr },
+}
+
+impl Mismatch {
+    /// Returns how long this mismatch may last before it is a problem. `delay` is the time that the provider is known
+    /// to need for a change to reach its name servers.
+    fn allowed_lag(&self, delay: Duration) -> Duration {
+        match self {
+            Self::NoMarks(_) => delay.clamp(LAG_MIN, DELEGATION_LAG_MAX),
+            Self::OldAddress { .. } => delay.max(LAG_MIN),
+        }
+    }
 }
 
 /// The result of checking one name.
 #[derive(Debug)]
 enum Outcome {
-    Match,
+    /// No server that responds differs from the provider.
+    Match {
+        /// The servers that do not respond.
+        silent: Vec<SocketAddr>,
+    },
     Mismatch(Mismatch),
     /// The resolver or the name servers do not respond, which proves nothing.
     Unknown,
@@ -71,7 +91,9 @@ enum Outcome {
 struct Finding {
     mismatch: Mismatch,
     since: Instant,
-    /// Whether a check has confirmed the mismatch after the time that name servers may lag.
+    /// The end of the time for which the name servers may lag.
+    lag_ends: Instant,
+    /// Whether a check has confirmed the mismatch after `lag_ends`.
     is_lasting: bool,
 }
 
@@ -80,24 +102,32 @@ struct Finding {
 struct Findings(BTreeMap<Hostname, Finding>);
 
 impl Findings {
-    /// Records the result of a check. `lag` is the time for which name servers may lag. Only a check that follows a
-    /// reload ends a mismatch without evidence, so that a lost packet neither resolves an alert nor completes a drain.
-    fn note(&mut self, name: &Hostname, outcome: Outcome, follows_reload: bool, lag: Duration, now: Instant) {
-        match outcome {
-            Outcome::Unknown if !follows_reload => {}
-            Outcome::Match | Outcome::Unknown => {
-                self.0.remove(name);
-            }
+    /// Records the result of a check. `delay` is the known delay of the provider. Only a check that follows a reload
+    /// ends a mismatch without evidence, so that a lost packet neither resolves an alert nor completes a drain.
+    fn note(&mut self, name: &Hostname, outcome: Outcome, follows_reload: bool, delay: Duration, now: Instant) {
+        let previous = self.0.get(name);
+        let is_refuted = match outcome {
             Outcome::Mismatch(mismatch) => {
-                let since = self.0.get(name).map_or(now, |finding| finding.since);
-                self.0.insert(name.clone(), Finding { mismatch, since, is_lasting: now >= since + lag });
+                let since = previous.map_or(now, |finding| finding.since);
+                let lag_ends = since + mismatch.allowed_lag(delay);
+                self.0.insert(name.clone(), Finding { mismatch, since, lag_ends, is_lasting: now >= lag_ends });
+                return;
             }
+            Outcome::Match { silent } => match previous.map(|finding| &finding.mismatch) {
+                Some(Mismatch::OldAddress { server, .. }) => !silent.contains(server),
+                _ => true,
+            },
+            Outcome::Unknown => false,
+        };
+
+        if is_refuted || follows_reload {
+            self.0.remove(name);
         }
     }
 
     /// Returns when to check again.
-    fn next_check(&self, lag: Duration, now: Instant) -> Instant {
-        let may_be_lag = |finding: &Finding| !finding.is_lasting && now < finding.since + lag + INTERVAL;
+    fn next_check(&self, now: Instant) -> Instant {
+        let may_be_lag = |finding: &Finding| !finding.is_lasting && now < finding.lag_ends + INTERVAL;
         now + if self.0.values().any(may_be_lag) { LAG_INTERVAL } else { INTERVAL }
     }
 
@@ -120,25 +150,32 @@ pub async fn run(cluster: ClusterName, balancers: Balancers, handle: Handle) {
         let dns = settings.get_and_update().dns;
         let names = dns.as_ref().map(|dns| dns.names.clone()).unwrap_or_default();
         let provider = dns.as_ref().map(|dns| dns.provider.describe()).unwrap_or_default();
-        let lag = dns.as_ref().map_or(LAG_MIN, |dns| allowed_lag(&dns.provider));
+        let delay = dns.as_ref().map(|dns| dns.provider.propagation()).unwrap_or_default();
+        let ttl = dns.as_ref().map(|dns| dns.provider.ttl).unwrap_or_default();
         let expect = |reports: &[FailoverReport]| -> Vec<Expected> {
             let addresses = own.get().failover.public_addresses.clone();
             names.iter().filter_map(|name| expectation(name, &cluster, reports, &addresses)).collect()
         };
 
         let expected = expect(&reports.get_and_update());
-        let outcomes = join_all(expected.iter().map(check)).await;
+        let outcomes = join_all(expected.iter().map(|expected| check(expected, &cluster))).await;
 
         let now = Instant::now();
         findings.0.retain(|name, _| names.contains(name));
         for (Expected { name, .. }, outcome) in expected.iter().zip(outcomes) {
-            findings.note(name, outcome, follows_reload, lag, now);
+            findings.note(name, outcome, follows_reload, delay, now);
         }
         NOT_DELEGATED.set(findings.problems(&provider));
-        handle.has_dns_mismatch.send_if_new(!findings.0.is_empty());
+
+        let public_dns = match (handle.public_dns.get(), findings.0.is_empty()) {
+            (_, false) => PublicDns::Differs,
+            (PublicDns::Differs, true) => PublicDns::Agrees { cached_until: Some(now + ttl + CACHE_MARGIN) },
+            (agrees, true) => agrees,
+        };
+        handle.public_dns.send_if_new(public_dns);
 
         sleep(INTERVAL_MIN).await;
-        let due = (!names.is_empty()).then(|| findings.next_check(lag, now));
+        let due = (!names.is_empty()).then(|| findings.next_check(now));
         let records_change = async { reports.wait_for(|reports| expect(reports) != expected).await.is_ok() };
         follows_reload = tokio::select! {
             biased;
@@ -147,12 +184,6 @@ pub async fn run(cluster: ClusterName, balancers: Balancers, handle: Handle) {
             () = sleep_until(due) => false,
         };
     }
-}
-
-/// Returns how long the name servers may lag behind this provider before that is a problem.
-fn allowed_lag(provider: &DnsSettings) -> Duration {
-    let known_delay = provider.cache_time().saturating_sub(provider.ttl);
-    known_delay.clamp(LAG_MIN, LAG_MAX)
 }
 
 /// Returns what the name servers must have for `name`. `own` are this balancer's addresses. Returns `None` if the
@@ -165,57 +196,79 @@ fn expectation(name: &Hostname, cluster: &ClusterName, reports: &[FailoverReport
 
     let records = &report.destinations;
     let managed = records.iter().filter(|record| record.is_managed).filter_map(|record| record.address);
-    let has_record = |address: IpAddr| records.iter().any(|record| record.address == Some(address));
 
     Some(Expected {
         name: name.clone(),
         marks: managed.map(|address| mark(cluster, address)).collect(),
-        absent: own.iter().copied().filter(|address| !has_record(*address)).collect(),
+        listed: records.iter().filter_map(|record| record.address).collect(),
+        own: own.to_vec(),
     })
 }
 
 /// Compares the public name servers of a name with the provider.
-async fn check(expected: &Expected) -> Outcome {
+async fn check(expected: &Expected, cluster: &ClusterName) -> Outcome {
+    let no_mismatch = Outcome::Match { silent: Vec::new() };
+
     // Without a managed record, scrimp has changed nothing that the name servers could lack.
     if expected.marks.is_empty() {
-        return Outcome::Match;
+        return no_mismatch;
     }
 
     let name = expected.name.as_str();
     let Some(delegation) = Delegation::find(name).await else { return Outcome::Unknown };
 
+    // A name like `corp.internal` cannot be delegated, because its top-level domain does not exist.
+    if delegation.zone.is_empty() {
+        return no_mismatch;
+    }
+
     let marks_name = RecordSet::Marks(expected.name.clone()).name();
     let queries = delegation.servers.iter().map(|server| Delegation::texts_at(*server, &marks_name));
-    let answers: Vec<Vec<String>> = join_all(queries).await.into_iter().flatten().collect();
-    if answers.is_empty() && !delegation.servers.is_empty() {
+    let texts = join_all(queries).await;
+    let are_all_silent = !texts.is_empty() && texts.iter().all(Option::is_none);
+    if are_all_silent && !delegation.is_lame {
         return Outcome::Unknown;
     }
 
     // One mark at one server proves the delegation. Other servers, and newer marks, may lag.
     let has_mark = |texts: &Vec<String>| texts.iter().any(|text| expected.marks.contains(text));
-    if answers.iter().any(has_mark) {
-        return find_old_address(expected, &delegation).await.map_or(Outcome::Match, Outcome::Mismatch);
+    if texts.iter().flatten().any(has_mark) {
+        return check_addresses(expected, cluster, &delegation.servers, texts).await;
     }
 
     // A zone for an internal network has no public delegation. Its clients use a resolver that knows it, and so does
     // this machine.
     let is_internal = txt_records(&marks_name).await.is_ok_and(|texts| has_mark(&texts));
-    if is_internal { Outcome::Match } else { Outcome::Mismatch(Mismatch::NoMarks(delegation)) }
+    if is_internal { no_mismatch } else { Outcome::Mismatch(Mismatch::NoMarks(delegation)) }
 }
 
-/// Returns a name server that leads clients to this balancer although the provider does not. `None` if there is none.
-async fn find_old_address(expected: &Expected, delegation: &Delegation) -> Option<Mismatch> {
-    let mut queries = Vec::new();
-    for server in delegation.servers.iter().copied() {
-        for address in expected.absent.iter().copied() {
-            queries.push(async move {
-                let is_there = Delegation::has_address_at(server, expected.name.as_str(), address).await;
-                is_there.then_some(Mismatch::OldAddress { server, address })
-            });
+/// Looks for a name server that leads clients to a balancer although the provider does not. `marks` has the TXT values
+/// of each of the `servers`, or `None` for a server that did not respond.
+async fn check_addresses(
+    expected: &Expected,
+    cluster: &ClusterName,
+    servers: &[SocketAddr],
+    marks: Vec<Option<Vec<String>>>,
+) -> Outcome {
+    let queries = servers.iter().map(|server| Delegation::addresses_at(*server, expected.name.as_str()));
+    let addresses = join_all(queries).await;
+
+    let mut silent = Vec::new();
+    for (server, answers) in zip(servers.iter().copied(), zip(marks, addresses)) {
+        let (Some(marks), Some(addresses)) = answers else {
+            silent.push(server);
+            continue;
+        };
+
+        // Ignore other addresses: a provider with a CDN responds with its own.
+        let is_balancer = |address| expected.own.contains(&address) || marks.contains(&mark(cluster, address));
+        let is_old = |address: &IpAddr| is_balancer(*address) && !expected.listed.contains(address);
+        if let Some(address) = addresses.into_iter().find(is_old) {
+            return Outcome::Mismatch(Mismatch::OldAddress { server, address });
         }
     }
 
-    join_all(queries).await.into_iter().flatten().next()
+    Outcome::Match { silent }
 }
 
 fn describe(name: &Hostname, mismatch: &Mismatch, provider: &str) -> Problem {
@@ -255,7 +308,7 @@ mod tests {
 
         // Name servers that lag for less than 20 s, or do not respond, cause no problem.
         assert_eq!(problems_after(0, mismatch(), false), 0);
-        assert_eq!(problems_after(19, Outcome::Match, false), 0);
+        assert_eq!(problems_after(19, Outcome::Match { silent: Vec::new() }, false), 0);
         assert_eq!(problems_after(30, mismatch(), false), 0);
         assert_eq!(problems_after(60, Outcome::Unknown, false), 0);
 
@@ -264,5 +317,23 @@ mod tests {
         assert_eq!(problems_after(92, Outcome::Unknown, false), 1);
         assert_eq!(problems_after(93, mismatch(), true), 1);
         assert_eq!(problems_after(94, Outcome::Unknown, true), 0);
+    }
+
+    #[test]
+    fn old_address_lasts_for_the_known_delay_and_until_its_server_refutes_it() {
+        let name: Hostname = "example.com".parse().unwrap();
+        let server: SocketAddr = "192.0.2.53:53".parse().unwrap();
+        let start = Instant::now();
+        let old = || Outcome::Mismatch(Mismatch::OldAddress { server, address: [192, 0, 2, 1].into() });
+
+        let mut findings = Findings::default();
+        let mut problems_after = |seconds, outcome| {
+            findings.note(&name, outcome, false, Duration::from_secs(120), start + Duration::from_secs(seconds));
+            findings.problems("linode").len()
+        };
+
+        assert_eq!([0, 119, 120].map(|seconds| problems_after(seconds, old())), [0, 0, 1]);
+        assert_eq!(problems_after(150, Outcome::Match { silent: vec![server] }), 1);
+        assert_eq!(problems_after(180, Outcome::Match { silent: Vec::new() }), 0);
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 use requests::Requests;
 use scrimp_admin::LEAVING;
 use scrimp_failover::leave::{Drain, Facts, Leave, Stage};
-use scrimp_failover::{Assignment, Settings};
+use scrimp_failover::{Assignment, PublicDns, Settings};
 use scrimp_gossip::Gossip;
 use scrimp_model::name::NodeName;
 use scrimp_offer::offering::{Offering, REQUESTS_MAX};
@@ -103,7 +103,7 @@ pub(super) fn start(
         notices: node.notices.subscribe(),
         settings: failover.settings.subscribe(),
         assignment: failover.assignment.subscribe(),
-        has_dns_mismatch: failover.has_dns_mismatch.subscribe(),
+        public_dns: failover.public_dns.subscribe(),
         closes_connections,
         stop: CancellationToken::new(),
         stopping: watch::Sender::default(),
@@ -124,7 +124,7 @@ struct Task {
     notices: watch::Receiver<Arc<NoticeReport>>,
     settings: watch::Receiver<Settings>,
     assignment: watch::Receiver<Assignment>,
-    has_dns_mismatch: watch::Receiver<bool>,
+    public_dns: watch::Receiver<PublicDns>,
     closes_connections: watch::Sender<bool>,
     stop: CancellationToken,
     stopping: watch::Sender<Option<Stage>>,
@@ -177,7 +177,7 @@ impl Task {
                 Some(request) = receiver.recv() => requests.take(request, &mut leave, is_stopping || facts.has_notice),
                 Ok(()) = self.notices.changed() => {}
                 Ok(()) = self.assignment.changed() => {}
-                Ok(()) = self.has_dns_mismatch.changed() => {}
+                Ok(()) = self.public_dns.changed() => {}
                 Ok(()) = others.changed() => {}
                 () = sleep_until(stage.waits_until()) => {}
             }
@@ -195,7 +195,7 @@ impl Task {
         let has_notice = matches!(reaction, Some(Reaction::Drain | Reaction::KeepServing));
         let facts =
             Facts::new(self.assignment.get_and_update(), ttl(&self.settings.get()), has_notice, &self.name, others);
-        Facts { has_dns_mismatch: self.has_dns_mismatch.get_and_update(), ..facts }
+        Facts { public_dns: self.public_dns.get_and_update(), ..facts }
     }
 
     /// Tells the other balancers whether this one is leaving the cluster, by setting two flags.

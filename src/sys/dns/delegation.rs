@@ -32,6 +32,18 @@ pub struct Delegation {
     pub hosts: Vec<String>,
     /// The addresses of `hosts`.
     pub servers: Vec<SocketAddr>,
+    /// Whether each server that responds refuses queries for the zone (a lame delegation, RFC 9499, section 7).
+    pub is_lame: bool,
+}
+
+/// What the name servers of a zone say about a name.
+enum Step {
+    /// The zone is responsible for the name.
+    Authoritative,
+    /// This zone below is responsible, and has these NS and glue records.
+    Referral(Name, Records),
+    /// At least one server refuses the query, and none answers it.
+    Refused,
 }
 
 impl Delegation {
@@ -43,15 +55,15 @@ impl Delegation {
             return Some(Self::default());
         }
 
-        for _ in 0..ZONES_MAX {
+        for depth in 0..ZONES_MAX {
             let delegation = Self::from_records(&zone, &records).await;
-            let (server_zone, response) = delegation.ask_in_turn(&zone, &name).await?;
-            if response.authoritative {
-                return Some(delegation);
+            match delegation.ask_in_turn(&zone, &name).await? {
+                Step::Authoritative => return Some(delegation),
+                Step::Referral(child, referral) => (zone, records) = (child, referral),
+                // A top-level domain does not refuse its own zone. A firewall that intercepts DNS queries does.
+                Step::Refused if depth == 0 => return None,
+                Step::Refused => return Some(Self { is_lame: true, ..delegation }),
             }
-
-            zone = server_zone;
-            records = Records { answers: response.authorities, additionals: response.additionals };
         }
 
         None
@@ -63,12 +75,12 @@ impl Delegation {
         Some(texts(&Records { answers, additionals: Vec::new() }))
     }
 
-    /// Returns whether `server` resolves `name` to `address`. Returns `false` without an authoritative answer within
-    /// 1.5 s.
-    pub async fn has_address_at(server: SocketAddr, name: &str, address: IpAddr) -> bool {
-        let kind = if address.is_ipv4() { RecordType::A } else { RecordType::AAAA };
-        let answers = authoritative_answers(server, name, kind).await.unwrap_or_default();
-        answers.iter().any(|record| record.data.ip_addr() == Some(address))
+    /// Returns the IPv4 and IPv6 addresses of `name` at `server`. Returns `None` unless both queries get an
+    /// authoritative answer within 1.5 s.
+    pub async fn addresses_at(server: SocketAddr, name: &str) -> Option<Vec<IpAddr>> {
+        let ipv4 = authoritative_answers(server, name, RecordType::A).await?;
+        let ipv6 = authoritative_answers(server, name, RecordType::AAAA).await?;
+        Some(ipv4.iter().chain(&ipv6).filter_map(|record| record.data.ip_addr()).collect())
     }
 
     /// Takes the name servers of `zone` from its NS `records`, and finds their addresses.
@@ -90,30 +102,37 @@ impl Delegation {
         let mut servers: Vec<_> = ips.map(|ip| SocketAddr::new(ip, DNS_PORT)).collect();
         servers.sort();
 
-        Self { zone: host_name(zone), hosts: hosts.iter().map(host_name).collect(), servers }
+        Self { zone: host_name(zone), hosts: hosts.iter().map(host_name).collect(), servers, is_lame: false }
     }
 
-    /// Queries the servers of `zone` for `name`, until one is authoritative or refers to a zone below. Returns the zone
-    /// that is responsible according to that server, and its response. Returns `None` if no server does either.
-    async fn ask_in_turn(&self, zone: &Name, name: &Name) -> Option<(Name, Message)> {
+    /// Queries the servers of `zone` for `name`, until one is authoritative or refers to a zone below. Returns `None`
+    /// if no server does either, and none refuses the query.
+    async fn ask_in_turn(&self, zone: &Name, name: &Name) -> Option<Step> {
         let is_referral = |record: &&Record| {
             let is_below = record.name.num_labels() > zone.num_labels() && record.name.zone_of(name);
             record.record_type() == RecordType::NS && is_below
         };
 
+        let mut is_refused = false;
         for server in &self.servers {
             let Some(response) = ask(*server, name.clone(), RecordType::SOA).await else { continue };
+            is_refused |= response.response_code == ResponseCode::Refused;
+            if !has_succeeded(&response) {
+                continue;
+            }
+
             if response.authoritative {
-                return Some((zone.clone(), response));
+                return Some(Step::Authoritative);
             }
 
             if let Some(referral) = response.authorities.iter().find(is_referral) {
                 let child = referral.name.clone();
-                return Some((child, response));
+                let records = Records { answers: response.authorities, additionals: response.additionals };
+                return Some(Step::Referral(child, records));
             }
         }
 
-        None
+        is_refused.then_some(Step::Refused)
     }
 }
 
@@ -159,10 +178,14 @@ async fn address_of(host: Name, kind: RecordType, glue: Option<IpAddr>) -> Optio
 /// Returns the answer section of the response of `server`, or `None` if there is no authoritative response.
 async fn authoritative_answers(server: SocketAddr, name: &str, kind: RecordType) -> Option<Vec<Record>> {
     let response = ask(server, absolute(name)?, kind).await?;
-    response.authoritative.then_some(response.answers)
+    (has_succeeded(&response) && response.authoritative).then_some(response.answers)
 }
 
-/// Sends one query without recursion. Returns `None` after a timeout, an error or a truncated response.
+fn has_succeeded(response: &Message) -> bool {
+    matches!(response.response_code, ResponseCode::NoError | ResponseCode::NXDomain)
+}
+
+/// Sends one query without recursion. Returns `None` after a timeout, a network error or a truncated response.
 ///
 /// hickory's resolver is not used, because it hides whether a response is authoritative, and follows a CNAME to names
 /// that the server does not know.
@@ -185,8 +208,7 @@ async fn ask(server: SocketAddr, name: Name, kind: RecordType) -> Option<Message
     let response = Message::from_vec(bytes.get(..length)?).ok()?;
 
     let is_for_query = response.id == query.id && response.queries == query.queries;
-    let has_succeeded = matches!(response.response_code, ResponseCode::NoError | ResponseCode::NXDomain);
-    (is_for_query && has_succeeded && !response.truncation).then_some(response)
+    (is_for_query && !response.truncation).then_some(response)
 }
 
 /// Parses a name that has no final dot. Returns `None` if it is not valid.

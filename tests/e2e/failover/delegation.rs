@@ -120,11 +120,25 @@ fn stale_name_server_with_the_marks_fails_a_drain() {
     lb.wait_problem(&["no new clients come"]);
 }
 
-/// The name in the last zone is a control: its problem shows that the others have had the time to become one.
+#[test]
+#[ignore = "slow: needs namespaces, Knot and unbound, and waits 20 s for name servers that may lag"]
+fn name_server_that_keeps_another_balancer_is_a_problem() {
+    let (site, _registry, former) = start_undelegated(Way::Rfc2136);
+    let marks = format!("_scrimp.{NAME}");
+    for mark in site.knot.records(&marks, "TXT") {
+        former.add(&marks, "TXT", &mark);
+    }
+
+    site.lab.node("lb2").expect("drain", 1, &["not drained"]);
+    let stale = format!("still has {}", site.lab.address("lb2"));
+    wait_problems(site.lab.node("lb1"), "the old address is reported", |text| text.contains(&stale));
+}
+
+/// The names in the last two zones are controls: their problems show that the others have had the time to become one.
 #[test]
 #[ignore = "slow: needs namespaces, Knot and unbound, and waits 20 s for name servers that may lag"]
 fn split_horizon_lagging_and_silent_servers_are_no_problem() {
-    let zones = ["split.com", "lagging.com", "silent.com", "unregistered.com"];
+    let zones = ["split.com", "lagging.com", "silent.com", "lame.com", "unregistered.com"];
     let mut site = FailoverSite::new(Way::None);
     let provider = start_knot(&site, "web1", &zones);
     let registry = start_knot(&site, REGISTRY, &["com"]);
@@ -132,6 +146,7 @@ fn split_horizon_lagging_and_silent_servers_are_no_problem() {
     delegate(&site, &registry, "split.com", &["web1"]);
     delegate(&site, &registry, "lagging.com", &[FORMER, "web1"]);
     delegate(&site, &registry, "silent.com", &["lb2"]);
+    delegate(&site, &registry, "lame.com", &[FORMER]);
 
     // The resolver knows the registry's server, and has an internal copy of one zone, without scrimp's records.
     let resolver = start_knot(&site, "web2", &["com", "split.com"]);
@@ -141,10 +156,14 @@ fn split_horizon_lagging_and_silent_servers_are_no_problem() {
     site.start_balancer_with("lb1", &format!("[lb.dns]\nnames = {zones:?}\n{}", provider.settings(Key::Writer)));
     let lb = site.lab.node("lb1");
     wait_problems(lb, "the control is reported", |text| text.contains("unregistered.com"));
+    wait_problems(lb, "a server that refuses its zone is reported", |text| text.contains("lame.com"));
 
     // Wait for one more check, because the names may have got their records a moment apart.
     delegate(&site, &registry, "unregistered.com", &["web1"]);
+    delegate(&site, &registry, "lame.com", &["web1"]);
     lb.expect("reload", 0, &[]);
     wait_problems(lb, "the problem ends", str::is_empty);
-    assert_eq!(lb.log().lines().find(|line| line.contains("do not see") && !line.contains("unregistered")), None);
+
+    let is_of_control = |line: &str| line.contains("unregistered.com") || line.contains("lame.com");
+    assert_eq!(lb.log().lines().find(|line| line.contains("do not see") && !is_of_control(line)), None);
 }
