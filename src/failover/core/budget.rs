@@ -14,9 +14,15 @@ const READ_COST: Duration = Duration::from_secs(4);
 const DEBT_MAX: Duration = READ_COST.saturating_mul(96);
 
 /// Number of extra polls of the provider, beyond the burst limit, that are reserved for changes of the cluster's
-/// membership and for reloads. With them, a balancer that has exhausted its rate limit still sees the DNS records of a balancer that
-/// joins or fails.
+/// membership and for reloads. With them, a balancer that has exhausted its rate limit still sees the DNS records of a
+/// balancer that joins or fails.
 const RESERVE: u32 = 4;
+
+/// Number of reloads in a row that poll the provider at once, even if failed retries have exhausted the rate limit.
+const RELOAD_BURST: u32 = 3;
+
+/// The time in which one more reload may poll the provider at once.
+const RELOAD_COST: Duration = Duration::from_secs(300);
 
 /// A token bucket that limits how often one floating IP or DNS name is polled at its provider's API.
 #[derive(Debug)]
@@ -25,11 +31,23 @@ pub(crate) struct Budget {
     cost: Duration,
     /// The time at which this token bucket is full again.
     paid_at: Instant,
+    /// The time at which the separate token bucket for reloads is full again.
+    reloads_paid_at: Instant,
 }
 
 impl Budget {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { cost: READ_COST, paid_at: now }
+        Self { cost: READ_COST, paid_at: now, reloads_paid_at: now }
+    }
+
+    /// Takes a token for a reload. Returns whether there was one, so that the reload may poll the provider at once.
+    pub(crate) fn take_reload(&mut self, now: Instant) -> bool {
+        let paid_at = self.reloads_paid_at.max(now) + RELOAD_COST;
+        let has_token = paid_at <= now + RELOAD_COST * RELOAD_BURST;
+        if has_token {
+            self.reloads_paid_at = paid_at;
+        }
+        has_token
     }
 
     /// Slows down this token bucket so that all DNS names at one provider together stay within its rate limit. `reads`

@@ -119,8 +119,8 @@ impl Schedule {
         }
     }
 
-    /// Abandons the current round of provider calls, and schedules a new one that also tests the API token. That
-    /// round waits only for the [`Budget`], so that a loop of reloads cannot use up the provider's quota.
+    /// Abandons the current round of provider calls, and schedules a new one that also tests the API token. After a
+    /// few reloads, that round waits for the [`Budget`], so that a loop of them cannot use up the provider's quota.
     pub(super) fn restart(&mut self, now: Instant) {
         if self.round.is_some() {
             self.end_round(now);
@@ -130,8 +130,12 @@ impl Schedule {
         self.is_reloaded = true;
         self.check_at = now;
 
-        // Reset the backoff, but keep reporting the error until a round of provider calls has succeeded.
-        self.failures = self.failures.take().map(|(_, error)| (0, error));
+        // Reset the backoff, but keep reporting the error until a round of provider calls has succeeded. Without a
+        // token, keep the count of failures: a retry that it allows may come sooner than the rate limit would.
+        if self.budget.take_reload(now) {
+            self.ended_at = None;
+            self.failures = self.failures.take().map(|(_, error)| (0, error));
+        }
     }
 
     /// Records how the cluster's balancers have changed. After any change, the provider is polled sooner.

@@ -631,6 +631,22 @@ fn reload_ends_the_announced_backoff() {
 }
 
 #[test]
+fn reload_retries_at_once_after_failures_have_exhausted_the_budget() {
+    each(&[Kind::ConditionalDns, Kind::Hetzner], &[1], |world, index| {
+        // A new process that has never read the provider retries without regard to the budget.
+        world.health = Health::Down;
+        world.kill(index);
+        world.start(index);
+        world.pass(1_200_000);
+
+        world.heal();
+        world.calls.clear();
+        world.reload(index);
+        assert!(world.time_until(|world| world.warnings(index).is_empty()) <= 2000);
+    });
+}
+
+#[test]
 fn loop_of_reloads_stays_within_the_budget() {
     each(&[Kind::ConditionalDns, Kind::Hetzner], &[1], |world, index| {
         world.calls.clear();
