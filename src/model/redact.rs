@@ -33,12 +33,13 @@ pub fn url(text: &str) -> String {
     }
 }
 
-/// Applies [`url`] to each word with `://` in a message of another program.
+/// Applies [`url`] to each word with `://` or a query in a message of another program.
 #[must_use]
 pub fn urls_in(message: &str) -> String {
     let redact = |piece: &str| {
         let word = piece.trim_end();
-        if word.contains("://") { url(word) + &piece[word.len()..] } else { piece.to_owned() }
+        let has_query = word.split_once('?').is_some_and(|(_, query)| query.contains('='));
+        if word.contains("://") || has_query { url(word) + &piece[word.len()..] } else { piece.to_owned() }
     };
     message.split_inclusive(char::is_whitespace).map(redact).collect()
 }
@@ -90,5 +91,9 @@ mod tests {
         }
 
         assert_eq!(urls_in("why? http://me:pw@a/ failed"), "why? http://***@a/ failed");
+        assert_eq!(
+            urls_in("retries exceeded with url: /api?key=k (refused)"),
+            "retries exceeded with url: /api?*** (refused)"
+        );
     }
 }
