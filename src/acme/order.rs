@@ -63,8 +63,8 @@ pub(super) type Window = (SystemTime, SystemTime);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct OrderError {
     pub(super) reason: Reason,
-    /// The CA's own message, which `reason` may have shortened.
-    pub(super) ca_message: Option<Box<CaMessage>>,
+    /// The text for the log, if `reason` may have shortened the message of the CA or the DNS provider.
+    pub(super) whole_text: Option<Arc<String>>,
     /// The minimum delay before a retry, usually the CA's `Retry-After`.
     pub(super) retry_after: Option<Duration>,
     /// Whether the CA is unavailable, so that other orders would fail too.
@@ -111,7 +111,7 @@ impl OrderError {
     /// Returns the error for a refusal that the CA has explained with `message`.
     pub(super) fn of_ca(message: String) -> Self {
         let message = CaMessage(message);
-        Self { reason: message.to_reason(), ca_message: Some(Box::new(message)), ..Self::default() }
+        Self { reason: message.to_reason(), whole_text: Some(message.for_log().into()), ..Self::default() }
     }
 
     /// Returns the error for a request to the CA that has failed.
@@ -123,17 +123,18 @@ impl OrderError {
         }
     }
 
-    /// Describes the error for the log, with the CA's whole message.
+    /// Describes the error for the log, with the whole message of the CA or the DNS provider.
     pub(super) fn for_log(&self) -> String {
-        match &self.ca_message {
-            Some(message) => message.for_log(&self.reason),
+        match &self.whole_text {
+            Some(text) => self.reason.for_log(text),
             None => self.reason.to_string(),
         }
     }
 
     /// Returns the error for a failure of the DNS provider.
     pub(super) fn of_provider(reason: String, retry_after: Option<Duration>) -> Self {
-        Self { retry_after, is_of_provider: true, ..Self::new(reason) }
+        let whole_text = Some(Arc::new(reason.clone()));
+        Self { whole_text, retry_after, is_of_provider: true, ..Self::new(reason) }
     }
 
     /// Returns the error of an order that waits for a manual step.

@@ -41,6 +41,14 @@ impl Reason {
         self.with_remedy(remedy)
     }
 
+    /// Returns `text`, which is not truncated, followed by the suggested fix of this reason.
+    pub(super) fn for_log(&self, text: &str) -> String {
+        match &self.remedy {
+            Some(remedy) => Failure::new(text, remedy.to_string()).to_string(),
+            None => text.to_owned(),
+        }
+    }
+
     /// Shows this reason and its suggested fix as the problem in a certificate's status report.
     pub(super) fn set_problem(&self, report: &mut CertificateReport) {
         report.set_problem(self.text.to_string(), self.remedy.clone().map(String::from));
@@ -80,13 +88,9 @@ impl CaMessage {
         Reason::new(format!("the CA says: {quoted}{note}"))
     }
 
-    /// Returns the whole message for the log, followed by the suggested fix of `reason`.
-    pub(super) fn for_log(&self, reason: &Reason) -> String {
-        let text = format!("the CA says: {}", self.quote(LOG_QUOTE_BYTES_MAX));
-        match &reason.remedy {
-            Some(remedy) => Failure::new(text, remedy.to_string()).to_string(),
-            None => text,
-        }
+    /// Returns the whole message for the log.
+    pub(super) fn for_log(&self) -> String {
+        format!("the CA says: {}", self.quote(LOG_QUOTE_BYTES_MAX))
     }
 
     /// Returns the message in quotes, with quotes and control characters escaped. Cuts it after `bytes_max` bytes.
@@ -112,6 +116,15 @@ mod tests {
 
         let huge = CaMessage("ä\u{1b}".repeat(100_000));
         assert!(huge.to_reason().to_string().ends_with("that has ordered)"));
-        assert!(huge.for_log(&huge.to_reason()).len() < LOG_QUOTE_BYTES_MAX + 100);
+        assert!(huge.for_log().len() < LOG_QUOTE_BYTES_MAX + 100);
+    }
+
+    #[test]
+    fn log_has_the_whole_error_of_a_dns_provider() {
+        let text = format!("{}the cause", "word ".repeat(300));
+        let error = crate::order::OrderError::of_provider(text.clone(), None).with_remedy("renew the token");
+
+        let logged = error.for_log();
+        assert!(logged.contains(&text) && logged.contains("renew the token"), "{logged}");
     }
 }
