@@ -105,12 +105,20 @@ async fn example_adds_lists_and_removes_records() {
 
 #[tokio::test]
 #[ignore = "needs namespaces"]
-async fn example_fails_if_lexicon_prints_false() {
+async fn example_fails_if_lexicon_prints_false_or_raises_the_ttl() {
     let directory = tempfile::tempdir().unwrap();
     let dns = example(directory.path(), &format!("PATH='{}':$PATH", directory.path().display()));
 
+    let fake_lexicon = |result: bool, ttl: u32| {
+        let script = format!(r#"if [ "$2" = list ]; then echo '[{{"ttl": {ttl}}}]'; else echo {result}; fi"#);
+        write_script(&directory.path().join("lexicon"), &script);
+    };
+
+    fake_lexicon(true, 86_400);
+    assert!(dns.add(&a(ZONE), "192.0.2.1").await.is_err());
+
     for result in [true, false] {
-        write_script(&directory.path().join("lexicon"), &format!("echo {result}"));
+        fake_lexicon(result, 1);
         assert_eq!(dns.add(&a(ZONE), "192.0.2.1").await.is_ok(), result);
         assert_eq!(dns.remove(&a(ZONE), "192.0.2.1", None).await.is_ok(), result);
     }
