@@ -135,7 +135,7 @@ async fn run(
             Ok(()) = loads_updated.changed() => {
                 worker.changes.notify_waiters();
                 worker.note_list_changes();
-                worker.upstreams.sweep();
+                worker.upstreams.sweep(&shared.admission, Instant::now());
             }
             // An error means that the task that manages the listen sockets has exited, and all ports are
             // closed. The `Ok` pattern then disables this branch.
@@ -222,7 +222,7 @@ impl Worker {
     /// Frees unused backend connections and buffers, and reports the worker's exact memory usage to the proxy's shared
     /// memory budget.
     fn free_unused(&self) {
-        self.upstreams.sweep();
+        self.upstreams.sweep(&self.shared.admission, Instant::now());
         self.http2_connections.sweep();
         buffer::sweep();
 

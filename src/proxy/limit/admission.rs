@@ -303,6 +303,11 @@ impl Admission {
         half + half / (others + 1)
     }
 
+    /// Whether [`BackendSlot::take_spare`] would succeed.
+    pub(crate) fn has_spare_backend_slots(&self) -> bool {
+        self.extra.load(Ordering::Relaxed) < self.extra_limit(LOWEST_PRIORITY_REQUESTS)
+    }
+
     /// Decrements `count`, the counter of connections or of flows, and wakes a client that waits for a slot.
     pub(crate) fn leave(&self, count: &AtomicUsize) {
         count.fetch_sub(1, Ordering::AcqRel);

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
@@ -20,11 +21,20 @@ use crate::io::buffer::Input;
 use crate::io::stream::{Stream, has_input, is_readable};
 use crate::limit::admission::{Admission, BackendSlot};
 
-/// Maximum number of idle connections of one worker to one backend.
-const IDLE_MAX: usize = 32;
+/// Number of idle connections of one worker to one backend that are preferred: the newest ones. They are enough for the
+/// assets of a page, which a browser requests all at once.
+const PREFERRED: usize = 32;
+
+/// Number of idle connections of one worker from which it keeps only the [`PREFERRED`] ones. Idle connections do not
+/// count against the memory budget, and this many take about 10 MB in the tunnel.
+const CROWDED: usize = 1024;
 
 /// Idle timeout of a pooled connection.
 const IDLE_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// Idle timeout of the [`PREFERRED`] tunnel connections. It is long, because replacing one takes up to 4 round trips,
+/// which each visitor of a quiet site would wait for.
+const TUNNEL_IDLE_AGE_MAX: Duration = Duration::from_hours(1);
 
 /// How long a connection may have been idle to be used for a request that cannot be retried. Applications close idle
 /// connections, some after only a second. If a request crosses with that close, the proxy cannot know whether it was
@@ -88,6 +98,8 @@ impl Upstream {
 #[derive(Default)]
 pub(crate) struct UpstreamPool {
     idle: RefCell<HashMap<Key, Vec<Idle>>>,
+    /// Each idle connection holds a clone, so the reference count gives their number.
+    counter: Rc<()>,
 }
 
 /// The address and the protocol of a backend, and its [`Backend::tunnel_pass`].
@@ -103,6 +115,7 @@ struct Idle {
     load: Arc<Load>,
     owner: Owner,
     since: Instant,
+    _counted: Rc<()>,
 }
 
 impl Idle {
@@ -110,7 +123,9 @@ impl Idle {
     /// backend has neither closed it nor sent bytes. If the request cannot be retried, the last check uses a system
     /// call to be certain.
     fn is_usable(&mut self, is_retryable: bool, now: Instant) -> bool {
-        now.duration_since(self.since) < IDLE_AGE_MAX
+        let age_max = if self.upstream.stream.tunnel().is_some() { TUNNEL_IDLE_AGE_MAX } else { IDLE_AGE_MAX };
+
+        now.duration_since(self.since) < age_max
             && accepts_work(&self.load)
             && !self.upstream.stream.is_stale()
             && self.upstream.is_silent(!is_retryable)
@@ -165,10 +180,18 @@ impl UpstreamPool {
 
         let mut by_backend = self.idle.borrow_mut();
         let idle = by_backend.entry(key(backend)).or_default();
-        if idle.len() >= IDLE_MAX {
+        if idle.len() >= PREFERRED && self.is_crowded(admission) {
             idle.remove(0);
         }
-        idle.push(Idle { upstream, load: Arc::clone(&backend.load), owner: backend.owner, since });
+
+        let load = Arc::clone(&backend.load);
+        idle.push(Idle { upstream, load, owner: backend.owner, since, _counted: Rc::clone(&self.counter) });
+    }
+
+    /// Whether idle connections take too much memory, or file descriptors that another worker may need. A worker can
+    /// close only its own idle connections.
+    fn is_crowded(&self, admission: &Admission) -> bool {
+        Rc::strong_count(&self.counter) > CROWDED || !admission.has_spare_backend_slots()
     }
 
     /// Closes the oldest idle connection of the largest owner, and returns its slot. Returns `None` if `newcomer` already
@@ -191,10 +214,16 @@ impl UpstreamPool {
     }
 
     /// Drops connections that are closed or old, or whose backend accepts no new requests.
-    pub(crate) fn sweep(&self) {
-        let now = Instant::now();
+    pub(crate) fn sweep(&self, admission: &Admission, now: Instant) {
         self.idle.borrow_mut().retain(|_, idle| {
             idle.retain_mut(|idle| idle.is_usable(true, now));
+
+            // Only the newest connections may outlast the normal idle timeout, and only while there is room for them.
+            let preferred = if self.is_crowded(admission) { 0 } else { PREFERRED };
+            let older = &idle[..idle.len().saturating_sub(preferred)];
+            let expired = older.iter().take_while(|idle| now.duration_since(idle.since) >= IDLE_AGE_MAX).count();
+            idle.drain(..expired);
+
             !idle.is_empty()
         });
     }
@@ -214,17 +243,50 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn key_with_many_sites_leaves_idle_connections_to_another() {
+    /// Returns a listener, and a backend with its address.
+    async fn listening_backend() -> (TcpListener, Backend) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let roster = Roster::of_one(address, Protocol::Http, Port::new(80).unwrap(), Reach::Answers);
         let pools = Pools::default().next(&roster, &PoolInputs::default(), Instant::now().into());
+        (listener, Backend::clone(&pools.routes[0].pool.backends[0]))
+    }
 
-        // Half of the 16 file descriptors are for extra backend connections.
+    /// Returns limits under which half of `descriptors` are for extra backend connections.
+    fn admission_with(descriptors: usize) -> Arc<Admission> {
         let mut admission = Admission::default();
-        admission.descriptors = 16;
-        let admission = Arc::new(admission);
+        admission.descriptors = descriptors;
+        Arc::new(admission)
+    }
+
+    #[tokio::test]
+    async fn burst_keeps_its_connections_unless_descriptors_are_scarce() {
+        let (listener, backend) = listening_backend().await;
+
+        for (descriptors, expected) in [(1000, 64), (100, PREFERRED)] {
+            let admission = admission_with(descriptors);
+            let pool = UpstreamPool::default();
+            let count = || pool.idle.borrow().values().flatten().count();
+
+            let mut accepted = Vec::new();
+            for _ in 0..64 {
+                let stream = Stream::Plain(TcpStream::connect(backend.address).await.unwrap());
+                accepted.push(listener.accept().await.unwrap());
+                pool.keep(&admission, &backend, Box::new(Upstream::new(stream, None, None)), Instant::now());
+            }
+            pool.sweep(&admission, Instant::now());
+            assert_eq!(count(), expected);
+
+            pool.sweep(&admission, Instant::now() + IDLE_AGE_MAX);
+            assert_eq!(count(), 0, "only tunnel connections stay longer");
+        }
+    }
+
+    #[tokio::test]
+    async fn key_with_many_sites_leaves_idle_connections_to_another() {
+        let (_listener, listening) = listening_backend().await;
+        let address = listening.address;
+        let admission = admission_with(16);
         let pool = UpstreamPool::default();
 
         let sites_of_flood = (1..=20).map(|port| ("flood", port));
@@ -232,7 +294,7 @@ mod tests {
             let backend = Backend {
                 owner: KeyOwner::named(key).site(&format!("app-{port}").parse().unwrap()),
                 address: SocketAddr::new(address.ip(), port),
-                ..Backend::clone(&pools.routes[0].pool.backends[0])
+                ..listening.clone()
             };
             let stream = Stream::Plain(TcpStream::connect(address).await.unwrap());
             pool.keep(&admission, &backend, Box::new(Upstream::new(stream, None, None)), Instant::now());
