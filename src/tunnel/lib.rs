@@ -18,6 +18,7 @@
 //! - [`Tunnels`] keeps the spares of a balancer.
 //! - [`AliasListeners`] let nginx and HAProxy connect through the tunnel.
 //! - [`Agent`] dials the spares of a backend. `relay` connects a spare to an application.
+//! - [`Framing`] lets a connection for HTTP/1.1 outlast those of the application.
 //! - [`UseListeners`] accept the connections of programs to internal applications, and a [`Broker`] on a balancer
 //!   relays them.
 //! - [`udp`] carries the datagrams of an application through one connection.
@@ -26,6 +27,7 @@ mod agent;
 mod aliases;
 mod broker;
 mod forgotten;
+mod framed;
 pub mod losses;
 mod relay;
 mod shared_time;
@@ -47,6 +49,7 @@ pub use self::agent::dialer::{has_tunnel, wait_for_renewed_tunnels};
 pub use self::aliases::AliasListeners;
 pub use self::aliases::gate::ExternalProxy;
 pub use self::broker::Broker;
+pub use self::framed::balancer::Framing;
 pub use self::socket::{Connection, InUse, READ_AHEAD_BYTES, Socket};
 pub use self::tunnels::Tunnels;
 pub use self::uses::{InternalClient, UseListeners};

@@ -14,17 +14,21 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use scrimp_model::app::{Protocol, Transport};
+use scrimp_model::name::{AppName, Port};
 use scrimp_model::tunnel::{LocalAddress, LocalApps, LocalTarget, Location};
 use scrimp_sys::peer;
 use scrimp_sys::probe::test_connect;
+use scrimp_sys::watch::Watched as _;
 use socket2::SockRef;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::debug;
 
-use crate::Connection;
-use crate::wire::{self, Open, Status, send_status};
+use crate::framed;
+use crate::socket::{Connection, remove_buffer_limit};
+use crate::wire::{self, Mode, Open, Status, send_status};
 
 /// The backend's end of a tunnel connection.
 pub(crate) type Stream = tokio_rustls::client::TlsStream<TcpStream>;
@@ -38,20 +42,21 @@ const FULL_QUEUE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Serves a previously idle tunnel connection that the balancer has begun to use: reads which application it wants,
 /// connects to it, and relays the data.
-pub(crate) async fn serve(mut tls: Box<Stream>, apps: Arc<LocalApps>) {
-    let Ok(Open { app, port, is_probe }) = wire::receive(&mut tls).await else { return };
-    let found = apps.get(&(app.clone(), port)).cloned();
-    drop(apps);
+pub(crate) async fn serve(mut tls: Box<Stream>, apps: watch::Receiver<Arc<LocalApps>>) {
+    let Ok(Open { app, port, mode }) = wire::receive(&mut tls).await else { return };
+    let key = (app, port);
+    let found = apps.get().get(&key).cloned();
 
     let outcome = match found.as_ref().map(|target| (target, target.protocol, &target.location.address)) {
         None | Some((_, Protocol::Udp, LocalAddress::Unix(_))) => reply_and_close(&mut tls, Status::Unknown).await,
+        Some(_) if mode == Mode::Framed => relay_framed(&mut tls, &apps, &key).await,
         Some((_, Protocol::Udp, LocalAddress::Ip(address))) => Box::pin(crate::udp::serve(&mut *tls, *address)).await,
-        Some((.., LocalAddress::Ip(address))) if is_probe => probe(&mut tls, *address).await,
+        Some((.., LocalAddress::Ip(address))) if mode == Mode::Probe => probe(&mut tls, *address).await,
         Some((target, ..)) => relay(&mut tls, target).await,
     };
 
     if let Err(error) = outcome {
-        debug!("a tunnel connection to {app} has failed: {error}");
+        debug!("a tunnel connection to {} has failed: {error}", key.0);
     }
 }
 
@@ -113,6 +118,31 @@ async fn relay(tls: &mut Stream, target: &LocalTarget) -> io::Result<()> {
 
     send_status(tls, Status::Connected).await?;
     copy(tls, protocol, target.is_internal, &mut app).await.map_err(|cut| cut.error)
+}
+
+/// Like [`relay`], for HTTP/1.1 requests in frames. The tunnel connection outlasts the application's.
+async fn relay_framed(
+    tls: &mut Stream,
+    apps: &watch::Receiver<Arc<LocalApps>>,
+    key: &(AppName, Port),
+) -> io::Result<()> {
+    // Look the application up for each connection, because the offer may have changed. It must still be a public HTTP
+    // server, because the connection comes from 127.0.0.1, which others would trust.
+    let connect_offered = || async {
+        let target = apps.get().get(key).cloned().ok_or(io::ErrorKind::NotFound)?;
+        if target.protocol != Protocol::Http || target.is_internal {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        connect(target.protocol, &target.location).await
+    };
+
+    let app = match unless_abandoned(tls, connect_offered()).await {
+        Ok(app) => app,
+        Err(error) => return reply_and_close(tls, Status::Refused).await.and(Err(error)),
+    };
+
+    send_status(tls, Status::Connected).await?;
+    framed::backend::relay(tls, app, connect_offered).await
 }
 
 /// Copies between a balancer and a program of this machine, until both directions are closed. A failure resets both
@@ -177,10 +207,7 @@ pub(crate) async fn copy_for_client(
     client: &mut TcpStream,
     interval: Duration,
 ) -> io::Result<()> {
-    match tls {
-        Connection::Server(tls) => tls.get_mut().1.set_buffer_limit(None),
-        Connection::Client(tls) => tls.get_mut().1.set_buffer_limit(None),
-    }
+    remove_buffer_limit(tls);
 
     let mut relay = Relay::new(tls, client);
     let mut last_reads = None;

@@ -62,6 +62,14 @@ pub const READ_AHEAD_BYTES: usize = 32 * 1024;
 /// A connection of a balancer to an application, through the tunnel.
 pub type Connection = tokio_rustls::TlsStream<Socket>;
 
+/// Lets the TLS layer accept each write whole. The caller must bound the buffer, by flushing it before the next write.
+pub(crate) fn remove_buffer_limit(tls: &mut Connection) {
+    match tls {
+        Connection::Server(tls) => tls.get_mut().1.set_buffer_limit(None),
+        Connection::Client(tls) => tls.get_mut().1.set_buffer_limit(None),
+    }
+}
+
 /// The balancer's socket of a tunnel connection. Callers must not change its TCP keepalive, which keeps routers from
 /// forgetting the connection.
 #[derive(Debug)]

@@ -499,7 +499,7 @@ async fn open_with_far_end(pair: &Pair) -> (Connection, TcpStream, socket2::Sock
     loop {
         let spare = pair.add_spare().await;
         let far_end = SockRef::from(spare.get_ref().0).try_clone().unwrap();
-        tokio::spawn(relay::serve(Box::new(spare), scrimp_sys::watch::Watched::get(&pair.apps)));
+        tokio::spawn(relay::serve(Box::new(spare), pair.apps.subscribe()));
         let (client, app) = pair.open().await;
         // Retry if the balancer has used a newer idle tunnel connection, dialed by the backend, instead of the one
         // added here.
@@ -554,7 +554,7 @@ async fn slow_backend_is_not_taken_for_dead() {
     let (before, _app) = pair.open().await;
 
     let slow = Box::new(pair.add_spare().await);
-    let apps = scrimp_sys::watch::Watched::get(&pair.apps);
+    let apps = pair.apps.subscribe();
     tokio::spawn(async move {
         tokio::time::sleep(Duration::from_millis(2500)).await;
         relay::serve(slow, apps).await;
@@ -576,7 +576,7 @@ async fn connect_outlasts_its_timeout_while_the_tunnel_delivers() {
     let slow = Box::new(pair.add_spare().await);
     exchange(&mut before, &mut app).await;
 
-    let apps = scrimp_sys::watch::Watched::get(&pair.apps);
+    let apps = pair.apps.subscribe();
     tokio::spawn(async move {
         tokio::time::sleep(20 * limit).await;
         relay::serve(slow, apps).await;

@@ -29,10 +29,10 @@ use tracing::debug;
 use self::link::{Link, WAIT_MAX};
 use self::spare::{Loss, Spare};
 use self::waiters::Lane;
-use crate::SpareRequest;
 use crate::socket::{Connection, InUse};
 use crate::tls::Accepted;
-use crate::wire::{self, Names, Open, Status};
+use crate::wire::{self, Mode, Names, Open, Status};
+use crate::{Framing, SpareRequest};
 
 /// Maximum number of guests with a tunnel. A guest is a node that has a valid credential, but is not in the roster. A
 /// new member is a guest until the gossip reports it. If this limit closes its idle tunnel connections meanwhile, the
@@ -190,7 +190,18 @@ impl Tunnels {
     /// connect to the application or does not offer it, `HostUnreachable` if the backend has no tunnel, and
     /// `NotConnected` after [`Tunnels::close_spares`].
     pub async fn open(&self, target: &TunnelTarget) -> io::Result<Connection> {
-        self.connect(target, Lane::Client(&target.app), false).await
+        self.connect(target, Lane::Client(&target.app), Mode::Relay).await
+    }
+
+    /// Like [`Tunnels::open`], for HTTP/1.1 requests without an upgrade. The connection stays open when the application
+    /// closes its own. Read and write it only through the [`Framing`].
+    ///
+    /// # Errors
+    /// As for [`Tunnels::open`].
+    pub async fn open_framed(&self, target: &TunnelTarget) -> io::Result<(Connection, Framing)> {
+        let mut tls = self.connect(target, Lane::Client(&target.app), Mode::Framed).await?;
+        let framing = Framing::new(&mut tls);
+        Ok((tls, framing))
     }
 
     /// Like [`Tunnels::open`], for a probe that sends a request. It gets a tunnel connection before all waiting clients.
@@ -198,7 +209,7 @@ impl Tunnels {
     /// # Errors
     /// As for [`Tunnels::open`].
     pub async fn open_for_probe(&self, target: &TunnelTarget) -> io::Result<Connection> {
-        self.connect(target, Lane::Probe, false).await
+        self.connect(target, Lane::Probe, Mode::Relay).await
     }
 
     /// Like [`Tunnels::open`], but fails after the timeout `limit`. While other connections of the node receive data,
@@ -238,11 +249,11 @@ impl Tunnels {
     /// # Errors
     /// As for [`Tunnels::open`].
     pub async fn probe(&self, target: &TunnelTarget) -> io::Result<()> {
-        self.connect(target, Lane::Probe, true).await.map(drop)
+        self.connect(target, Lane::Probe, Mode::Probe).await.map(drop)
     }
 
-    async fn connect(&self, target: &TunnelTarget, lane: Lane<'_>, is_probe: bool) -> io::Result<Connection> {
-        let open = Open { app: target.app.clone(), port: target.port, is_probe };
+    async fn connect(&self, target: &TunnelTarget, lane: Lane<'_>, mode: Mode) -> io::Result<Connection> {
+        let open = Open { app: target.app.clone(), port: target.port, mode };
 
         for _ in 0..ATTEMPTS_MAX {
             let mut spare = self.take(target.node, lane).await?;

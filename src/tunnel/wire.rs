@@ -54,20 +54,30 @@ impl Message for Hello {
 pub(crate) struct Open {
     pub(crate) app: AppName,
     pub(crate) port: Port,
-    /// Whether the backend only tests that it can connect to the application, and closes the tunnel connection after
-    /// its reply.
-    pub(crate) is_probe: bool,
+    pub(crate) mode: Mode,
+}
+
+/// What a tunnel connection carries after the reply to [`Open`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// The bytes of one connection to the application, or its datagrams.
+    Relay = 0,
+    /// Nothing. The backend only tests that it can connect to the application, and closes the tunnel connection.
+    Probe = 1,
+    /// HTTP/1.1 requests in frames, for any number of connections to the application: see [`crate::framed`].
+    Framed = 2,
 }
 
 impl Message for Open {
     fn encode(&self) -> Vec<u8> {
-        [&[self.is_probe.into()][..], &self.port.get().to_be_bytes(), self.app.as_str().as_bytes()].concat()
+        [&[self.mode as u8][..], &self.port.get().to_be_bytes(), self.app.as_str().as_bytes()].concat()
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let [is_probe @ (0 | 1), high, low, app @ ..] = bytes else { return None };
+        let [byte, high, low, app @ ..] = bytes else { return None };
+        let mode = [Mode::Relay, Mode::Probe, Mode::Framed].into_iter().find(|mode| *mode as u8 == *byte)?;
         let port = Port::new(u16::from_be_bytes([*high, *low]))?;
-        Some(Self { app: leading_str(app)?.parse().ok()?, port, is_probe: *is_probe == 1 })
+        Some(Self { app: leading_str(app)?.parse().ok()?, port, mode })
     }
 }
 
@@ -182,6 +192,7 @@ pub fn check(bytes: &[u8]) {
 
     let _ = std::pin::pin!(receive_states(&mut &*bytes, 2)).poll(&mut Context::from_waker(Waker::noop()));
     let _ = std::pin::pin!(receive_status(&mut &*bytes)).poll(&mut Context::from_waker(Waker::noop()));
+    crate::framed::frame::check(bytes);
     crate::tls::check_server_name(bytes);
 }
 
@@ -196,7 +207,7 @@ mod tests {
         let hello = Hello { purpose: Purpose::Watch, pass: Pass::clone(&scrimp_model::testing::backend().pass) };
         check_format("tunnel-hello", Growth::Bytes, hello.encode(), Hello::decode);
 
-        let open = Open { app: "shop".parse().unwrap(), port: Port::new(8080).unwrap(), is_probe: true };
+        let open = Open { app: "shop".parse().unwrap(), port: Port::new(8080).unwrap(), mode: Mode::Probe };
         check_format("tunnel-open", Growth::After(0), open.encode(), Open::decode);
 
         check_format(

@@ -304,6 +304,9 @@ impl<'a> Attempt<'a> {
         let server_name = self.server_name();
         while let Some(upstream) = self.take_idle(server_name.as_deref(), now) {
             match self.send(upstream, downstream, now).await {
+                // The tunnel's backend could not connect to the application again. Each further idle connection would cost a
+                // round trip, so open a new one, which has the timeouts and records a failure.
+                Err(AttemptError::NotSent) if self.connect_error.take().is_some() => break,
                 // The connection was closed while it was idle, and nothing was sent. Try the next idle one.
                 Err(AttemptError::NotSent) => {}
                 // The connection was closed just as the request was sent. Try a new one if the request may be sent
@@ -338,6 +341,20 @@ impl<'a> Attempt<'a> {
         self.lease.backend().protocol.is_http2() && !self.request.is_upgrade()
     }
 
+    /// Whether the backend gets its requests in frames, except for upgrades: see [`scrimp_tunnel::Framing`].
+    #[inline]
+    fn has_framed_tunnel(&self) -> bool {
+        let backend = self.lease.backend();
+        backend.tunnel.is_some() && backend.protocol == Protocol::Http
+    }
+
+    /// Whether the request needs a tunnel connection without frames, unlike the backend's other requests. An upgrade
+    /// does, because the new protocol may half-close its connection.
+    #[inline]
+    fn avoids_frames(&self) -> bool {
+        self.request.is_upgrade() && self.has_framed_tunnel()
+    }
+
     /// Takes an idle connection to the backend: one of the client's private connections, or else one from the worker's
     /// pool.
     #[inline]
@@ -348,10 +365,14 @@ impl<'a> Attempt<'a> {
         if !private.is_empty()
             && cached::fetch_of(self.request).is_none()
             && let Some(upstream) = private.take(self.request.client, backend, server_name)
+            && !(self.avoids_frames() && upstream.stream.framing().is_some())
         {
             return Some(upstream);
         }
 
+        if self.avoids_frames() {
+            return None;
+        }
         self.client.worker.upstreams.take(backend, server_name, self.request.is_retryable, now)
     }
 
@@ -365,7 +386,7 @@ impl<'a> Attempt<'a> {
         if upstream.is_private {
             let Client { private_connections, account, .. } = self.client;
             private_connections.keep(&worker.shared.admission, account, self.request.client, backend, upstream);
-        } else {
+        } else if !self.avoids_frames() {
             worker.upstreams.keep(&worker.shared.admission, backend, upstream, since);
         }
     }
@@ -404,12 +425,15 @@ impl<'a> Attempt<'a> {
     /// Sends the request over an HTTP/1.1 connection and relays the response.
     async fn send<F: Downstream + ?Sized>(
         &mut self,
-        upstream: Box<Upstream>,
+        mut upstream: Box<Upstream>,
         downstream: &mut F,
         now: Instant,
     ) -> Result<AttemptResult, AttemptError> {
         if let Some(tunnel) = upstream.stream.tunnel() {
             tunnel.set_retryable(self.request.is_safe_to_repeat() && !self.request.is_upgrade());
+        }
+        if let Stream::Tunnel(tunnel) = &mut upstream.stream {
+            tunnel.begin_request(self.request.is_streamed);
         }
 
         let mut exchange = Exchange::new(self, upstream, downstream, now);
@@ -621,7 +645,8 @@ impl<'a> Attempt<'a> {
         let deadline = self.connect_timeout;
         let is_retry = !self.tried.is_empty();
         let server_name = self.server_name();
-        let hello = BackendHello { host: server_name.as_deref(), is_http2: self.uses_http2() };
+        let is_framed = self.has_framed_tunnel() && !self.avoids_frames();
+        let hello = BackendHello { host: server_name.as_deref(), is_http2: self.uses_http2(), is_framed };
         let mut connecting = pin!(connect::backend(&self.client.worker, lease, hello, deadline, is_retry));
 
         poll_fn(|cx| match self.watch_backend(cx, true) {

@@ -1,9 +1,11 @@
 //! Sends one request over an HTTP/1.1 connection to a backend and relays the response, both at the same time.
 
+use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use scrimp_tunnel::Framing;
 use tokio::io::AsyncWrite;
 use tokio::time::Instant;
 
@@ -47,7 +49,9 @@ pub(crate) struct Exchange<'x, 'a, F: ?Sized> {
     down: Down,
     scan: Scan,
     interims: Interims,
-    /// Whether the backend's connection can be used for another request.
+    /// Whether the ends of both messages are unambiguous, so that no byte of them can be taken for the next message.
+    is_delimited: bool,
+    /// Whether the application accepts another request on its connection.
     keeps_alive: bool,
     progress: Progress,
     /// Whether the last write of the request to the backend would have blocked.
@@ -121,6 +125,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             down: Down::Head,
             scan: Scan::default(),
             interims: Interims::default(),
+            is_delimited: false,
             keeps_alive: false,
             is_blocked: false,
             pipe: None,
@@ -222,6 +227,10 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 self.upstream = Some(upstream);
                 Poll::Pending
             }
+            Poll::Ready(Err(_)) if upstream.stream.framing().is_some_and(Framing::is_undelivered) => {
+                self.attempt.connect_error = Some(io::ErrorKind::ConnectionRefused.into());
+                Poll::Ready(Err(AttemptError::NotSent))
+            }
             Poll::Ready(Err(error)) => {
                 if error == AttemptError::FileNotFound {
                     self.keep(upstream, Instant::now());
@@ -239,10 +248,11 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
     }
 
     /// Keeps the connection to the backend for another request, if possible.
-    fn keep(&self, upstream: Box<Upstream>, now: Instant) {
+    fn keep(&self, mut upstream: Box<Upstream>, now: Instant) {
         // Reuse only a clean connection. Leftover input would be read as the next response, and after a partly sent
         // request, the backend would read the next request as its remainder.
-        if self.keeps_alive && self.up == Up::Done && upstream.input.is_empty() {
+        let is_clean = self.is_delimited && self.up == Up::Done && upstream.input.is_empty();
+        if is_clean && upstream.finish_request(self.keeps_alive) {
             self.attempt.keep_idle(upstream, now);
         }
     }
@@ -347,6 +357,10 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
 
     /// Sends the request. Ready when all of it was sent, or after [`PIECES_MAX`] pieces.
     fn poll_up(&mut self, cx: &mut Context<'_>, upstream: &mut Upstream) -> Poll<Result<Sent, AttemptError>> {
+        // In a framed tunnel connection, the backend may still report that the application got nothing. Until then, the whole
+        // request must remain available for another attempt.
+        let may_be_undelivered = upstream.stream.framing().is_some_and(Framing::is_receipt_pending);
+
         let mut pieces = 0;
         self.is_blocked = false;
         while self.up == Up::Sending {
@@ -362,6 +376,12 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             let is_head = !head.is_empty();
             let piece = match &mut self.chunks {
                 _ if is_head => Poll::Ready(Ok(head)),
+                // A streamed body can be read only once, so it waits for the receipt. The read of the response wakes this task.
+                _ if may_be_undelivered && request.is_streamed => {
+                    self.is_blocked = true;
+                    let _ = Pin::new(&mut upstream.stream).poll_flush(cx);
+                    return Poll::Pending;
+                }
                 Some(chunks) => chunks.poll_read(cx, self.downstream, &mut self.progress),
                 None => self.body.poll_read(cx, request, self.downstream, usize::MAX),
             };
@@ -374,7 +394,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             if bytes.is_empty() {
                 self.up = Up::Done;
                 self.progress.set_waits_for_client(false);
-                if !request.is_retryable {
+                if !request.is_retryable && !may_be_undelivered {
                     self.attempt.request.file = None;
                 }
                 break;
@@ -388,7 +408,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             };
 
             match written {
-                Ok(count @ 1..) if is_head => self.record_head_written(count),
+                Ok(count @ 1..) if is_head => self.record_head_written(count, may_be_undelivered),
                 Ok(count @ 1..) => {
                     match &mut self.chunks {
                         Some(chunks) => chunks.consume(count),
@@ -413,21 +433,28 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
     }
 
     /// Records that `count` more bytes of the head, or of a body in memory, were written. After the last one, frees the
-    /// parts of the request that no retry can use.
+    /// parts of the request that no retry can use. If it `may_be_undelivered`, a retry can use all of them.
     #[inline]
-    fn record_head_written(&mut self, count: usize) {
+    fn record_head_written(&mut self, count: usize, may_be_undelivered: bool) {
         self.sent += count;
         let request = &mut *self.attempt.request;
         let length = request.bytes().len();
         // A large body takes several writes. Each counts as progress, which restarts the timeout.
         self.progress.has_moved |= count < length;
 
-        if self.sent == length {
-            if !self.downstream.record_head_sent() {
-                request.release();
-            } else if !request.is_retryable {
-                request.release_upload();
-            }
+        if self.sent != length {
+            return;
+        }
+
+        let has_memory = self.downstream.record_head_sent();
+        if may_be_undelivered {
+            return;
+        }
+
+        if !has_memory {
+            request.release();
+        } else if !request.is_retryable {
+            request.release_upload();
         }
     }
 
@@ -631,7 +658,8 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
     /// `None` after an interim response.
     fn take_head(&mut self, head: &ResponseHead<'_, '_>) -> Result<Option<Down>, AttemptError> {
         if head.status == 404 && self.attempt.retries_not_found() {
-            self.keeps_alive = head.keeps_alive && head.length == Length::Known(0);
+            self.is_delimited = head.length == Length::Known(0);
+            self.keeps_alive = head.keeps_alive;
             return Err(AttemptError::FileNotFound);
         }
 
@@ -656,9 +684,8 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 // Do not reuse the connection after an early response: the backend may never read the rest of the
                 // request.
                 let is_early = self.up != Up::Done;
-                self.keeps_alive = head.keeps_alive
-                    && length != Length::UntilClose
-                    && !(declares_body || is_early || request.framing().ends_connection);
+                self.is_delimited = !(declares_body || is_early || request.framing().ends_connection);
+                self.keeps_alive = head.keeps_alive && length != Length::UntilClose;
 
                 let output = self.attempt.begin_response(self.downstream, head, length);
                 Ok(Some(Down::Body(Body::of_response(length, output))))

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{RecvFlags, SendFlags};
-use scrimp_tunnel::READ_AHEAD_BYTES;
+use scrimp_tunnel::{Framing, READ_AHEAD_BYTES};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
@@ -105,6 +105,15 @@ impl Stream {
             Self::Plain(_) => None,
             Self::Tls(tls) => tls.get_ref().0.tunnel(),
             Self::Tunnel(tunnel) => Some(tunnel),
+        }
+    }
+
+    /// See [`Tunnel::framing`].
+    #[inline]
+    pub(crate) fn framing(&self) -> Option<&Framing> {
+        match self {
+            Self::Plain(_) | Self::Tls(_) => None,
+            Self::Tunnel(tunnel) => tunnel.framing(),
         }
     }
 

@@ -31,13 +31,15 @@ use crate::tls::TlsError;
 /// The ALPN identifier of HTTP/1.1.
 const ALPN_HTTP: &[u8] = b"http/1.1";
 
-/// The parts of a handshake with a backend that depend on the request.
+/// The parts of a handshake with a backend or its tunnel that depend on the request.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct BackendHello<'a> {
     /// The host of the request, for SNI, if the application has domains and the connection serves only this host.
     pub(crate) host: Option<&'a str>,
     /// Whether the connection is for HTTP/2. The backend must then agree to that by ALPN (RFC 9113, 3.2).
     pub(crate) is_http2: bool,
+    /// Whether a tunnel connection carries HTTP/1.1 in frames: see [`scrimp_tunnel::Framing`].
+    pub(crate) is_framed: bool,
 }
 
 /// TLS towards backends.

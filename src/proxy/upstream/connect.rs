@@ -28,7 +28,7 @@ use crate::worker::Worker;
 /// TCP keepalive: the silence before the first probe, the interval between probes, and their number.
 pub(crate) const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(60), Duration::from_secs(15), 4);
 
-/// Connects to the backend of `lease`. `hello` matters only for a backend with TLS. An error is counted, and recorded
+/// Connects to the backend of `lease`. `hello` matters only with TLS or the tunnel. An error is counted, and recorded
 /// as the backend's failure unless this machine caused it.
 ///
 /// `connect_timeout` is extended in two cases, up to the timeout for a response:
@@ -97,7 +97,7 @@ async fn open(shared: &Shared, backend: &Backend, hello: BackendHello<'_>) -> io
     // The futures for the tunnel and for TLS are boxed, so that they do not enlarge this future for a direct connection
     // without TLS.
     let carrier = match &backend.tunnel {
-        Some(target) => Box::pin(open_tunnel(shared, backend.address, target)).await?,
+        Some(target) => Box::pin(open_tunnel(shared, backend.address, target, hello.is_framed)).await?,
         None if is_own_listener(&shared.listening.load(), backend.address) => {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
@@ -121,11 +121,21 @@ async fn open(shared: &Shared, backend: &Backend, hello: BackendHello<'_>) -> io
 /// Connects through the tunnel. After an upgrade of scrimp, the new process owns the idle tunnel connections. The old
 /// process then connects to the backend's loopback address `alias` instead, from which the new process relays into the
 /// tunnel.
-async fn open_tunnel(shared: &Shared, alias: SocketAddr, target: &TunnelTarget) -> io::Result<Carrier> {
+async fn open_tunnel(
+    shared: &Shared,
+    alias: SocketAddr,
+    target: &TunnelTarget,
+    is_framed: bool,
+) -> io::Result<Carrier> {
     let slot = BackendSlot::take(&shared.admission, 0).ok_or(Errno::MFILE)?;
-    match shared.tunnels.open(target).await {
+    let opened = match is_framed {
+        true => shared.tunnels.open_framed(target).await.map(|(tls, framing)| Tunnel::new(tls, Some(framing), slot)),
+        false => shared.tunnels.open(target).await.map(|tls| Tunnel::new(tls, None, slot)),
+    };
+
+    match opened {
         Err(error) if error.kind() == io::ErrorKind::NotConnected => connect(alias).await.map(Either::Left),
-        opened => Ok(Either::Right(Tunnel::new(opened?, slot))),
+        opened => opened.map(Either::Right),
     }
 }
 

@@ -38,7 +38,8 @@ const TUNNEL_IDLE_AGE_MAX: Duration = Duration::from_hours(1);
 
 /// How long a connection may have been idle to be used for a request that cannot be retried. Applications close idle
 /// connections, some after only a second. If a request crosses with that close, the proxy cannot know whether it was
-/// processed.
+/// processed. In the tunnel the backend would report that, but the older connection itself may be dead, and only a new one
+/// is tested before use.
 pub(crate) const IDLE_AGE_MAX_NO_RETRY: Duration = Duration::from_millis(900);
 
 /// A connection to a backend that is available for one request. It is kept in a box, because each request moves it
@@ -75,7 +76,19 @@ impl Upstream {
             reading.poll(&mut Context::from_waker(Waker::noop())).is_pending()
         };
 
-        is_silent && !(checks_kernel && has_input(stream.tcp()))
+        // With frames, input is no reason to close: it may report a close by the application. The backend makes this check
+        // itself.
+        is_silent && !(checks_kernel && stream.framing().is_none() && has_input(stream.tcp()))
+    }
+
+    /// Ends a request whose response was read completely. `keeps_alive` says whether the application accepts another request
+    /// on its connection. Returns whether this connection can be reused.
+    #[inline]
+    pub(crate) fn finish_request(&mut self, keeps_alive: bool) -> bool {
+        match &mut self.stream {
+            Stream::Plain(_) | Stream::Tls(_) => keeps_alive,
+            Stream::Tunnel(tunnel) => tunnel.finish_request(keeps_alive),
+        }
     }
 
     /// Prepares the connection for the idle pool. Returns `false` if the limit on backend connections has no slot for

@@ -273,7 +273,7 @@ impl Dialer {
 
         if is_used {
             self.target = SPARES;
-            self.relays.spawn(relay::serve(spare.stream, self.apps.get()));
+            self.relays.spawn(relay::serve(spare.stream, self.apps.clone()));
         }
     }
 

@@ -96,7 +96,7 @@ async fn node_that_holds_all_places_gives_way_to_another() {
     let mut waiting = TcpStream::connect(nginx.aliases[0]).await.unwrap();
     assert!(timeout(5 * MOMENT, pair.app.accept()).await.is_err(), "the limit holds");
 
-    tokio::spawn(relay::serve(Box::new(pair.add_spare_of("web-2").await), pair.apps.get()));
+    tokio::spawn(relay::serve(Box::new(pair.add_spare_of("web-2").await), pair.apps.subscribe()));
     nginx.wait_for_endpoints(2).await;
     let other = nginx.connect(&pair, 1).await;
     assert_eq!(error_of(&mut held[3].0).await, ErrorKind::ConnectionReset);
