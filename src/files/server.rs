@@ -30,7 +30,7 @@ use crate::site::Site;
 const CONNECTIONS_MAX: u16 = 4096;
 
 /// Timeout for a request head, including the idle time before it. It is longer than the 60 s after which a balancer
-/// closes an idle direct connection, so that the balancer closes first. A tunnel connection outlasts this timeout.
+/// closes an idle direct connection, so that the balancer closes first. A tunnel connection stays open after it.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// Timeout for a client that reads nothing, in milliseconds.

@@ -1,4 +1,4 @@
-//! Tunnel connections for HTTP/1.1, which outlast the connections of the application.
+//! Tunnel connections for HTTP/1.1, which stay open when the application closes its own connection.
 //!
 //! Many applications close their connection after each response, or after a few idle seconds. A new tunnel connection
 //! would cost a TLS handshake, a round trip and slow start each time. So the bytes travel in frames, and "the application

@@ -18,7 +18,7 @@
 //! - [`Tunnels`] keeps the spares of a balancer.
 //! - [`AliasListeners`] let nginx and HAProxy connect through the tunnel.
 //! - [`Agent`] dials the spares of a backend. `relay` connects a spare to an application.
-//! - [`Framing`] lets a connection for HTTP/1.1 outlast those of the application.
+//! - [`Framing`] keeps a connection for HTTP/1.1 open when the application closes its own.
 //! - [`UseListeners`] accept the connections of programs to internal applications, and a [`Broker`] on a balancer
 //!   relays them.
 //! - [`udp`] carries the datagrams of an application through one connection.

@@ -120,7 +120,7 @@ async fn relay(tls: &mut Stream, target: &LocalTarget) -> io::Result<()> {
     copy(tls, protocol, target.is_internal, &mut app).await.map_err(|cut| cut.error)
 }
 
-/// Like [`relay`], for HTTP/1.1 requests in frames. The tunnel connection outlasts the application's.
+/// Like [`relay`], for HTTP/1.1 requests in frames. The tunnel connection stays open when the application's ends.
 async fn relay_framed(
     tls: &mut Stream,
     apps: &watch::Receiver<Arc<LocalApps>>,

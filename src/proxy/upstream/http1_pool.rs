@@ -76,8 +76,8 @@ impl Upstream {
             reading.poll(&mut Context::from_waker(Waker::noop())).is_pending()
         };
 
-        // With frames, input is no reason to close: it may report a close by the application. The backend makes this check
-        // itself.
+        // With frames, input may only report that the application has closed its connection. The backend then connects
+        // again, so the tunnel connection is still usable.
         is_silent && !(checks_kernel && stream.framing().is_none() && has_input(stream.tcp()))
     }
 
@@ -231,7 +231,7 @@ impl UpstreamPool {
         self.idle.borrow_mut().retain(|_, idle| {
             idle.retain_mut(|idle| idle.is_usable(true, now));
 
-            // Only the newest connections may outlast the normal idle timeout, and only while there is room for them.
+            // Only the newest connections may stay after the normal idle timeout, and only while the pool is not crowded.
             let preferred = if self.is_crowded(admission) { 0 } else { PREFERRED };
             let older = &idle[..idle.len().saturating_sub(preferred)];
             let expired = older.iter().take_while(|idle| now.duration_since(idle.since) >= IDLE_AGE_MAX).count();

@@ -13,10 +13,10 @@ pub(super) struct BalancerEnd {
     received: u32,
 }
 
-/// What the balancer knows about its current request.
+/// The state of the balancer's current request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) enum Stage {
-    /// There is no request.
+    /// No request is in progress.
     #[default]
     Idle,
     /// The receipt has not arrived. All frames before it belong to the previous request.
@@ -89,7 +89,7 @@ pub(super) struct BackendEnd {
 /// The state of the backend's connection to the application.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) enum Local {
-    /// There is no connection. The rest of the request is discarded.
+    /// The connection is closed. The rest of the request is discarded.
     Disconnected,
     /// The request needs a new connection.
     Connecting,
@@ -105,7 +105,7 @@ pub(super) enum Local {
     },
 }
 
-/// What happens at the backend's end.
+/// An event at the backend's end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Event {
     /// [`Frame::Request`] has arrived. `is_silent` says that the application's connection has no unread bytes, FIN or reset.
