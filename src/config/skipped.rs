@@ -182,7 +182,8 @@ fn reject_taken_ports(config: &Config, config_errors: &ErrorCollector) {
 
     let has_fixed_server = |own: &&AppConfig| own.site.is_some() && own.files.is_some() && !own.has_auto_port;
     for own in config.apps.iter().filter(has_fixed_server) {
-        let address = SocketAddr::new(own.address.unwrap_or(Ipv4Addr::LOCALHOST.into()), own.app.port.get());
+        let ip = own.address.unwrap_or_else(|| Ipv4Addr::LOCALHOST.into());
+        let address = SocketAddr::new(ip, own.app.port.get());
         let is_taken = TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
         if is_taken {
             let name = &own.app.name;
