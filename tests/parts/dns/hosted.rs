@@ -41,6 +41,9 @@ async fn values_are_added_listed_and_removed() {
         let names = if provider == "hetzner" { &NAMES[..1] } else { NAMES };
         assert_round_trips_with_ttl(&dns, names, ttl_of(provider), |set| fake.stored(set)).await;
         assert_write_check_keeps_marks(&dns, |set| fake.stored(set)).await;
+
+        // The first read of a name also looks up its zone.
+        dns.list(&a("www.eu.example.com")).await.unwrap();
         let before = fake.state().methods.len();
         dns.list(&a("www.eu.example.com")).await.unwrap();
         assert_eq!(fake.state().methods.len(), before + 1, "{provider}: a read takes one request");
