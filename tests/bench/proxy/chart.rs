@@ -47,6 +47,7 @@ fn panel(comparison: &Comparison, ours: &str, x: usize, y: usize) -> String {
     let largest = values.last().map_or(1.0, |(_, value)| *value);
     let note = match comparison.unit {
         Unit::Time(one) => format!("µs of CPU time per {one}; less is better"),
+        Unit::Wait => "median waiting time in ms; less is better".to_owned(),
         Unit::P99 => "99th percentile of the latency in µs; less is better".to_owned(),
         Unit::Bytes => {
             values.reverse();

@@ -10,6 +10,7 @@ use anyhow::{Context as _, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::load::Outcome;
+use crate::meter::Tree;
 use crate::peers::{Kind, Listener, Peer, Profile, Setup};
 use crate::protocols::TRIED;
 use crate::report::{Comparison, Report, Verdict, number};
@@ -27,6 +28,8 @@ pub enum Unit {
     Bytes,
     /// 99th percentile of the latency in µs.
     P99,
+    /// Median time that a visitor waits, in ms.
+    Wait,
 }
 
 impl Unit {
@@ -35,6 +38,7 @@ impl Unit {
             Self::Time(one) => format!("µs/{one}"),
             Self::Bytes => "GB/CPU s".to_owned(),
             Self::P99 => "p99 µs".to_owned(),
+            Self::Wait => "ms".to_owned(),
         }
     }
 
@@ -44,6 +48,7 @@ impl Unit {
             Self::Time(_) => spent * 1e6 / sample.outcome.units as f64,
             Self::Bytes => sample.outcome.bytes as f64 / 1e9 / spent,
             Self::P99 => sample.outcome.p99.map_or(f64::NAN, |p99| p99.as_secs_f64() * 1e6),
+            Self::Wait => micros(sample.outcome.p50) / 1e3,
         }
     }
 }
@@ -70,14 +75,28 @@ pub struct Sample {
     memory_bytes: u64,
 }
 
+impl Sample {
+    /// Runs a load, and measures the processes of the entrant with this name meanwhile.
+    pub fn take(name: &str, tree: &Tree, run: impl FnOnce() -> anyhow::Result<Outcome>) -> anyhow::Result<Self> {
+        let before = tree.spent();
+        let outcome = run().with_context(|| name.to_owned())?;
+        let after = tree.spent();
+        let (spent, kernel_share) = (after.since(&before), after.kernel_share_since(&before));
+        Ok(Self { outcome, spent, kernel_share, memory_bytes: tree.memory_bytes() })
+    }
+}
+
+/// A sample for which no process was measured.
+impl From<Outcome> for Sample {
+    fn from(outcome: Outcome) -> Self {
+        Self { outcome, spent: Duration::ZERO, kernel_share: f64::NAN, memory_bytes: 0 }
+    }
+}
+
 impl Entrant<'_> {
     pub fn sample(&self) -> anyhow::Result<Sample> {
         let tree = self.peer.map(|peer| peer.tree.clone()).unwrap_or_default();
-        let before = tree.spent();
-        let outcome = (self.run)().with_context(|| self.name.clone())?;
-        let after = tree.spent();
-        let (spent, kernel_share) = (after.since(&before), after.kernel_share_since(&before));
-        Ok(Sample { outcome, spent, kernel_share, memory_bytes: tree.memory_bytes() })
+        Sample::take(&self.name, &tree, &self.run)
     }
 }
 
@@ -110,7 +129,7 @@ impl Ratio {
 
 /// The summary of the samples of a row.
 #[derive(Default)]
-struct Summary<'a> {
+pub struct Summary<'a> {
     /// The name and the median value of each entrant.
     values: Vec<(String, f64)>,
     /// Our ratio to each other entrant, by its name.
@@ -209,8 +228,9 @@ impl Bench {
             return trace(entrants).map(|()| Results::default());
         }
 
-        let samples = self.measure(entrants)?;
-        let summary = self.summarize(unit, entrants, &samples);
+        let samples = self.measure(entrants, Entrant::sample)?;
+        let names: Vec<&str> = entrants.iter().map(|entrant| entrant.name.as_str()).collect();
+        let summary = self.summarize(unit, &names, &samples);
 
         let verdicts: Vec<Verdict> = goals.iter().map(|goal| self.verdict(unit, goal, &summary)).collect();
         for verdict in &verdicts {
@@ -224,26 +244,30 @@ impl Bench {
     }
 
     /// Returns the samples of each entrant, one per round. Each round begins with another entrant.
-    fn measure(&self, entrants: &[Entrant<'_>]) -> anyhow::Result<Vec<Vec<Sample>>> {
+    pub fn measure<T>(
+        &self,
+        entrants: &[T],
+        sample: impl Fn(&T) -> anyhow::Result<Sample>,
+    ) -> anyhow::Result<Vec<Vec<Sample>>> {
         // Warm up: the first load is slower.
         for entrant in entrants {
-            entrant.sample()?;
+            sample(entrant)?;
         }
 
         let mut samples: Vec<Vec<Sample>> = entrants.iter().map(|_| Vec::new()).collect();
         for round in 0..self.options.rounds {
             for turn in 0..entrants.len() {
                 let at = (round + turn) % entrants.len();
-                samples[at].push(entrants[at].sample()?);
+                samples[at].push(sample(&entrants[at])?);
             }
         }
         Ok(samples)
     }
 
     /// Computes the medians and ratios from the samples of each entrant, and prints them as a table.
-    fn summarize<'a>(&self, unit: Unit, entrants: &'a [Entrant<'_>], samples: &[Vec<Sample>]) -> Summary<'a> {
+    pub fn summarize<'a>(&self, unit: Unit, names: &[&'a str], samples: &[Vec<Sample>]) -> Summary<'a> {
         let ours = self.options.scrimps[0].name();
-        let our_samples = entrants.iter().position(|entrant| entrant.name == ours).map(|at| &samples[at]);
+        let our_samples = names.iter().position(|name| *name == ours).map(|at| &samples[at]);
 
         println!(
             "  {:14} {:>14} {:>22} {:>9} {:>10} {:>8} {:>8} {:>8}",
@@ -258,19 +282,19 @@ impl Bench {
         );
 
         let mut summary = Summary::default();
-        for (entrant, samples) in entrants.iter().zip(samples) {
+        for (&name, samples) in names.iter().zip(samples) {
             let mut ratio_text = String::new();
             if let Some(our_samples) = our_samples
-                && entrant.name != ours
+                && name != ours
             {
                 let ratio = Ratio::between(unit, our_samples, samples);
                 ratio_text = format!("{:.2} ({:.2} to {:.2})", ratio.median, ratio.low, ratio.high);
-                summary.ratios.insert(&entrant.name, ratio);
+                summary.ratios.insert(name, ratio);
             }
 
             let median_of = |value: &dyn Fn(&Sample) -> f64| median(samples.iter().map(value).collect());
             let value = median_of(&|sample| unit.value(sample));
-            summary.values.push((entrant.name.clone(), value));
+            summary.values.push((name.to_owned(), value));
 
             let per_second = median_of(&|sample| {
                 let count =
@@ -278,8 +302,7 @@ impl Bench {
                 count / sample.outcome.took.as_secs_f64()
             });
             println!(
-                "  {:14} {:>14} {ratio_text:>22} {:>9} {per_second:>10.0} {:>8} {:>8} {:>8}",
-                entrant.name,
+                "  {name:14} {:>14} {ratio_text:>22} {:>9} {per_second:>10.0} {:>8} {:>8} {:>8}",
                 number(value),
                 number(median_of(&|sample| sample.kernel_share * 100.0)),
                 number(median_of(&|sample| micros(sample.outcome.p50))),
@@ -298,7 +321,7 @@ impl Bench {
     }
 
     /// Compares the results of the current row with one goal.
-    fn verdict(&self, unit: Unit, goal: &Goal, summary: &Summary<'_>) -> Verdict {
+    pub fn verdict(&self, unit: Unit, goal: &Goal, summary: &Summary<'_>) -> Verdict {
         let ours = self.options.scrimps[0].name();
         let against = match goal.against {
             BEST_PEER => self.best_peer(unit, summary).unwrap_or(BEST_PEER).to_owned(),

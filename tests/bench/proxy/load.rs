@@ -32,7 +32,7 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    fn of(mut latencies: Vec<Duration>, bytes: u64, took: Duration) -> Self {
+    pub fn of(mut latencies: Vec<Duration>, bytes: u64, took: Duration) -> Self {
         latencies.sort_unstable();
         let at =
             |share: f64| latencies.get(((latencies.len() as f64 * share) as usize).min(latencies.len().max(1) - 1));

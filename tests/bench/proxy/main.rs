@@ -6,8 +6,9 @@
 //!                              [--scrimp [NAME=]PATH]... [--chart FILE.svg] [--strace] [--list]
 //! ```
 //!
-//! The row `site` stands for all rows whose names begin with `site-`. Without `--scrimp`, the benchmark compiles and
-//! measures the static program that the packages contain. With several, the goals apply to the first.
+//! The row `site` stands for all rows whose names begin with `site-`, and likewise `tunnel` and `far`. The rows of
+//! `far` need root. Without `--scrimp`, the benchmark compiles and measures the static program that the packages
+//! contain. With several, the goals apply to the first.
 //!
 //! Every proxy is a real process with one worker on one core. Load generators and origins run on another core. In each
 //! round all proxies get the same load, one after another. A ratio is the median of the ratios within the rounds,
@@ -21,11 +22,14 @@
 
 mod chart;
 mod contest;
+mod far;
+mod link;
 mod load;
 mod machine;
 mod memory;
 mod meter;
 mod origins;
+mod pairs;
 mod parts;
 mod peers;
 mod process;
@@ -34,6 +38,8 @@ mod programs;
 mod protocols;
 mod report;
 mod site;
+mod tunnel;
+mod visitor;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -51,6 +57,8 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 
 /// Duration of a traced load. It is long, so that opening the connections hardly counts.
 const TRACE_SECONDS: u64 = 5;
+/// The words that select all rows whose names begin with them.
+const GROUPS: [&str; 3] = ["site", "tunnel", "far"];
 static PEERS: [Kind; 5] = [Kind::Haproxy, Kind::Nginx, Kind::NginxCurrent, Kind::Envoy, Kind::Caddy];
 
 pub struct Options {
@@ -72,7 +80,8 @@ pub struct Row {
 
 impl Row {
     fn is_selected_by(&self, word: &str) -> bool {
-        self.name == word || (word == "site" && self.name.starts_with("site-"))
+        let is_in_group = self.name.split_once('-').is_some_and(|(group, _)| group == word);
+        self.name == word || (GROUPS.contains(&word) && is_in_group)
     }
 }
 
@@ -108,6 +117,17 @@ const ROWS: &[Row] = &[
     Row { name: "pick", title: "Picking one of 3 and of 10,000 backends", run: Bench::pick },
     Row { name: "render", title: "nginx's configuration for 10,000 backends", run: Bench::render },
     Row { name: "udp", title: "UDP: 64 B and an answer, 64 flows", run: Bench::udp },
+    Row { name: "tunnel-page", title: "Both machines, page of 20 KB, 64 at once", run: Bench::tunnel_page },
+    Row { name: "tunnel-single", title: "Both machines, 64 B, one request at a time", run: Bench::tunnel_single },
+    Row { name: "tunnel-image", title: "Both machines, image of 1 MB, 16 at once", run: Bench::tunnel_image },
+    Row { name: "tunnel-close", title: "The page, from a program that closes connections", run: Bench::tunnel_close },
+    Row { name: "tunnel-file", title: "The page, from `files`", run: Bench::tunnel_file },
+    Row { name: "tunnel-large", title: "The image, from `files`", run: Bench::tunnel_large_file },
+    Row { name: "far-idle", title: "40 ms, page after one view and 70 idle seconds", run: Bench::far_idle },
+    Row { name: "far-second", title: "40 ms, second view of a page after 3 s", run: Bench::far_second },
+    Row { name: "far-steady", title: "40 ms, five pages a second", run: Bench::far_steady },
+    Row { name: "far-burst", title: "40 ms, burst of 200 requests, repeated after 1 s", run: Bench::far_burst },
+    Row { name: "far-memory", title: "Memory for 32 kept connections to each of ten backends", run: Bench::far_memory },
 ];
 
 fn main() -> ExitCode {
@@ -120,7 +140,7 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     if arguments.iter().any(|argument| argument == "--list") {
-        ROWS.iter().for_each(|row| println!("{:12} {}", row.name, row.title));
+        ROWS.iter().for_each(|row| println!("{:14} {}", row.name, row.title));
         return ExitCode::SUCCESS;
     }
     let options = match options(arguments) {

@@ -34,6 +34,10 @@ impl Tree {
         Self(tree)
     }
 
+    pub fn union(trees: Vec<Self>) -> Self {
+        Self(trees.into_iter().flat_map(|tree| tree.0).collect())
+    }
+
     /// Returns the last process of the tree, which is the worker, for a tracer.
     pub fn worker(&self) -> Option<u32> {
         self.0.last().copied()
@@ -58,18 +62,15 @@ impl Tree {
     /// Returns the memory of the largest process plus the private memory of the others, so that memory which they share
     /// counts once. Memory that is shared with unrelated processes of the same program counts too.
     pub fn memory_bytes(&self) -> u64 {
-        let of = |pid: &u32| {
-            let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap_or_default();
-            let sum = |names: &[&str]| {
-                let lines = text.lines().filter_map(|line| line.split_once(':'));
-                let values = lines.filter(|(name, _)| names.contains(name));
-                values.filter_map(|(_, value)| value.trim().trim_end_matches(" kB").parse::<u64>().ok()).sum::<u64>()
-            };
-            (sum(&["Rss"]) * 1024, sum(&["Private_Clean", "Private_Dirty"]) * 1024)
-        };
+        let of = |pid: &u32| (mapped_bytes(*pid, &["Rss"]), mapped_bytes(*pid, &["Private_Clean", "Private_Dirty"]));
         let all: Vec<(u64, u64)> = self.0.iter().map(of).collect();
         let all_private: u64 = all.iter().map(|(_, private)| private).sum();
         all.iter().max().map_or(0, |(resident, private)| resident + all_private - private)
+    }
+
+    /// Returns the resident memory without the pages of files, such as the program's code.
+    pub fn anonymous_bytes(&self) -> u64 {
+        self.0.iter().map(|pid| mapped_bytes(*pid, &["Anonymous"])).sum()
     }
 }
 
@@ -95,6 +96,14 @@ impl Spent {
         let user = self.user_ticks.saturating_sub(earlier.user_ticks);
         (user, self.kernel_ticks.saturating_sub(earlier.kernel_ticks))
     }
+}
+
+/// Returns the sum of these lines of `/proc/PID/smaps_rollup`.
+fn mapped_bytes(pid: u32, names: &[&str]) -> u64 {
+    let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap_or_default();
+    let lines = text.lines().filter_map(|line| line.split_once(':'));
+    let values = lines.filter(|(name, _)| names.contains(name));
+    values.filter_map(|(_, value)| value.trim().trim_end_matches(" kB").parse::<u64>().ok()).sum::<u64>() * 1024
 }
 
 /// Returns the names in a directory that are numbers.

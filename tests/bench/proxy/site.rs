@@ -26,7 +26,7 @@ const HEADERS: [&str; 8] = [
 ];
 
 /// Browsers that request one file again and again.
-struct Browsers {
+pub struct Browsers {
     file: File,
     alpn: Alpn,
     connections: usize,
@@ -34,7 +34,9 @@ struct Browsers {
     streams: usize,
 }
 
-const PAGES: Browsers = Browsers { file: PAGE, alpn: Alpn::Http2, connections: 16, streams: 4 };
+pub const PAGES: Browsers = Browsers { file: PAGE, alpn: Alpn::Http2, connections: 16, streams: 4 };
+pub const SINGLE: Browsers = Browsers { file: SMALL, alpn: Alpn::Http2, connections: 1, streams: 1 };
+pub const IMAGES: Browsers = Browsers { file: IMAGE, alpn: Alpn::Http2, connections: 8, streams: 2 };
 
 impl Bench {
     pub fn site_page(&mut self) -> anyhow::Result<()> {
@@ -42,7 +44,7 @@ impl Bench {
     }
 
     pub fn site_single(&mut self) -> anyhow::Result<()> {
-        self.browse(Profile::Tls, &Browsers { file: SMALL, alpn: Alpn::Http2, connections: 1, streams: 1 }, 1.0)
+        self.browse(Profile::Tls, &SINGLE, 1.0)
     }
 
     pub fn site_http1(&mut self) -> anyhow::Result<()> {
@@ -50,7 +52,7 @@ impl Bench {
     }
 
     pub fn site_image(&mut self) -> anyhow::Result<()> {
-        self.browse(Profile::Tls, &Browsers { file: IMAGE, alpn: Alpn::Http2, connections: 8, streams: 2 }, 0.9)
+        self.browse(Profile::Tls, &IMAGES, 0.9)
     }
 
     pub fn site_visitor(&mut self) -> anyhow::Result<()> {
@@ -86,7 +88,7 @@ impl Bench {
 
 impl Browsers {
     /// Runs h2load until `end`, which is one of its options. Fails if the bodies are smaller than the file.
-    fn run(&self, address: SocketAddr, end: String) -> anyhow::Result<Outcome> {
+    pub fn run(&self, address: SocketAddr, end: String) -> anyhow::Result<Outcome> {
         let mut random = fastrand::Rng::with_seed(1);
         let session: String = ("session=".len()..COOKIE_BYTES).map(|_| random.alphanumeric()).collect();
         let mut arguments = vec![end, format!("--max-concurrent-streams={}", self.streams)];
