@@ -6,6 +6,7 @@ mod gossip_keys;
 mod gossip_nat;
 mod internal;
 mod invitations;
+mod kept;
 mod lines;
 mod nearest;
 mod other_sites;
