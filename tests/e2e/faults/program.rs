@@ -23,6 +23,10 @@ pub(super) const HOLD: &str = "hold";
 static WORKER: Mutex<()> = Mutex::new(());
 const HOST: &str = "TEST_HOST";
 
+/// The servers that close each connection after one response, like gunicorn's default worker. Both are behind the
+/// tunnel and get POSTs. The other servers keep their connections open.
+const CLOSING: [(App, Host); 2] = [(App::Shop, Host::Home), (App::Api, Host::Firewall)];
+
 /// A path to this test's binary that every user can access. The sandbox has its own `/run`.
 const BINARY: &str = "/run/fault-program";
 
@@ -65,7 +69,8 @@ fn serve() {
             if let Ok(port) = env::var(format!("PORT_{}", app.offered_name().to_uppercase())) {
                 let ip = if app.use_port().is_some() { "127.0.0.1" } else { "0.0.0.0" };
                 let (address, name) = (format!("{ip}:{port}"), format!("{} {host}", app.name()));
-                scope.spawn(move || listen(app, &address, &name).unwrap());
+                let closes = CLOSING.iter().any(|(closing, machine)| *closing == app && machine.name() == host);
+                scope.spawn(move || listen(app, &address, &name, closes).unwrap());
             }
         }
         loop {
@@ -74,7 +79,7 @@ fn serve() {
     });
 }
 
-fn listen(app: App, address: &str, name: &str) -> io::Result<()> {
+fn listen(app: App, address: &str, name: &str, closes: bool) -> io::Result<()> {
     if app == App::Datagram {
         let socket = UdpSocket::bind(address)?;
         loop {
@@ -87,7 +92,7 @@ fn listen(app: App, address: &str, name: &str) -> io::Result<()> {
             if app == App::Stream || app.use_port().is_some() {
                 greet_and_echo(stream, &name)
             } else {
-                answer_all(stream, &name)
+                answer_all(stream, &name, closes)
             }
         });
     }
@@ -110,7 +115,8 @@ fn store(line: &[u8]) -> io::Result<()> {
     File::options().create(true).append(true).open(env::var(POSTS).unwrap())?.write_all(line)
 }
 
-fn answer_all(stream: TcpStream, name: &str) -> io::Result<()> {
+/// Serves HTTP on one connection. With `closes`, it serves only one request.
+fn answer_all(stream: TcpStream, name: &str, closes: bool) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut wire = Wire::new(stream);
     while let Some(request) = wire.request() {
@@ -127,7 +133,13 @@ fn answer_all(stream: TcpStream, name: &str) -> io::Result<()> {
             // Delay the response, so that faults often hit a POST that has run but has no response yet.
             thread::sleep(std::time::Duration::from_millis(300));
         }
-        wire.stream.write_all(&ok(&format!("{name:PAGE_BYTES$}")))?;
+
+        let page = format!("{name:PAGE_BYTES$}");
+        if closes {
+            let head = format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {PAGE_BYTES}\r\n\r\n");
+            return wire.stream.write_all((head + &page).as_bytes());
+        }
+        wire.stream.write_all(&ok(&page))?;
     }
     Ok(())
 }
