@@ -15,6 +15,9 @@ use crate::wire::malformed;
 /// have no data.
 const STEPS_MAX: usize = 64;
 
+/// Maximum size of a request that surely fits into the backend's local socket, even if the application reads none of it.
+const BUFFERED_BYTES_MAX: usize = 64 * 1024;
+
 /// Sends HTTP/1.1 requests over a connection from [`Tunnels::open_framed`](crate::Tunnels::open_framed), one after another.
 ///
 /// From [`Self::begin`] to [`Self::finish`], reads and writes behave like those of a TCP connection to the application.
@@ -26,13 +29,15 @@ pub struct Framing {
     unsent: Option<Frame>,
     /// Whether the caller must be woken when the receipt arrives.
     awaits_receipt: bool,
+    /// How many bytes of the current request were written.
+    written: usize,
 }
 
 impl Framing {
     pub(crate) fn new(tls: &mut Connection) -> Self {
         // TLS must accept a frame whole. Its buffer is still bounded, because each write waits until it is empty.
         remove_buffer_limit(tls);
-        Self { end: BalancerEnd::default(), reader: Reader::default(), unsent: None, awaits_receipt: false }
+        Self { end: BalancerEnd::default(), reader: Reader::default(), unsent: None, awaits_receipt: false, written: 0 }
     }
 
     /// Begins a request. With `awaits_receipt`, the backend reports at once whether it has delivered the first byte: see
@@ -40,6 +45,7 @@ impl Framing {
     pub fn begin(&mut self, awaits_receipt: bool) {
         self.unsent = Some(self.end.begin(awaits_receipt));
         self.awaits_receipt = awaits_receipt;
+        self.written = 0;
     }
 
     /// Whether it is still unknown if the application gets the request. Only [`Self::poll_read`] changes this.
@@ -58,6 +64,12 @@ impl Framing {
     /// application. Returns whether the tunnel connection can carry another request.
     pub fn finish(&mut self, tls: &mut Connection, keeps_alive: bool) -> bool {
         if let Some(close) = self.end.finish(keeps_alive) {
+            // The application may have rejected an upload without reading it. The backend would then still wait to write
+            // it, and the next request would wait behind it.
+            if self.written > BUFFERED_BYTES_MAX {
+                return false;
+            }
+
             // Do not wait. The socket is full only if the application has not read its request.
             let cx = &mut Context::from_waker(Waker::noop());
             let written = Pin::new(&mut *tls).poll_write(cx, &close.encode(0));
@@ -74,6 +86,8 @@ impl Framing {
         ready!(Pin::new(&mut *tls).poll_flush(cx))?;
 
         let bytes = &bytes[..bytes.len().min(DATA_BYTES_MAX)];
+        self.written = self.written.saturating_add(bytes.len());
+
         let request = self.unsent.take().map(|frame| frame.encode(0));
         let header = Frame::Data.encode(bytes.len());
         let pieces = [request.as_slice().as_flattened(), &header, bytes].map(IoSlice::new);

@@ -5,8 +5,9 @@ mod departures;
 mod random_closes;
 
 use std::collections::BTreeSet;
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr};
+use std::os::unix::net::UnixListener;
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::Duration;
@@ -116,18 +117,25 @@ fn used_connections(site: &Site) -> BTreeSet<u16> {
 
 /// Like [`used_connections`], for the balancer on this thread's host that has the gossip address `balancer`.
 fn used_connections_at(balancer: SocketAddr) -> BTreeSet<u16> {
+    let port_if_used = |line: &str| {
+        let peer: SocketAddr = line.split_whitespace().nth(3).unwrap().parse().unwrap();
+        (counter(line, "bytes_sent:") >= PADDING_BYTES).then_some(peer.port())
+    };
+    list_connections(balancer).lines().filter_map(port_if_used).collect()
+}
+
+/// Returns the value after `label` in a line of `ss`, which omits counters that are 0.
+fn counter(line: &str, label: &str) -> usize {
+    line.split_whitespace().find_map(|word| word.strip_prefix(label)).map_or(0, |value| value.parse().unwrap())
+}
+
+/// Returns a line of `ss` for each tunnel connection of the balancer with the gossip address `balancer`.
+fn list_connections(balancer: SocketAddr) -> String {
     let mut ss = require::command("ss");
     ss.args(["--tcp", "--info", "--numeric", "--oneline", "--no-header", "state", "established", "src"]);
     let output = ss.arg(balancer.to_string()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
-
-    let port_if_used = |line: &str| {
-        let peer: SocketAddr = line.split_whitespace().nth(3).unwrap().parse().unwrap();
-        let bytes_sent = line.split_whitespace().find_map(|word| word.strip_prefix("bytes_sent:"))?;
-        let is_used = bytes_sent.parse::<usize>().unwrap() >= PADDING_BYTES;
-        is_used.then_some(peer.port())
-    };
-    String::from_utf8_lossy(&output.stdout).lines().filter_map(port_if_used).collect()
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 /// Returns the head of a request. `headers` are extra header lines, each ending with CRLF.
@@ -186,6 +194,52 @@ fn check_steady_load(site: &Site, slow_path: &str) {
     });
 
     assert_eq!(used_connections(site), kept);
+}
+
+#[test]
+#[ignore = "needs ss"]
+fn request_does_not_wait_behind_an_upload_that_the_program_has_rejected() {
+    const UPLOAD_BYTES: usize = 600_000;
+
+    // A Unix socket has a small buffer, so the rest of the upload stays in the tunnel connection.
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("program.sock");
+    let listener = UnixListener::bind(&path).unwrap();
+    let (sender, uploads) = mpsc::channel();
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let mut start = [0; 2 * PADDING_BYTES];
+            let _ = stream.read(&mut start);
+            if start.starts_with(b"POST") {
+                let _ = sender.send(stream);
+            } else {
+                let _ = stream.write_all(CLOSING_RESPONSE.as_bytes());
+            }
+        }
+    });
+
+    let site = Site::new(&format!("workers = 1\n{}", Via::Tunnel.setting()));
+    let app = format!("web,socket={},listen={}", path.display(), site.listen.port());
+    let _backend = site.cluster.backend("main", &[&app]);
+    site.lb.wait_ready_via("web", 1, Via::Tunnel);
+
+    let mut uploader =
+        site.send(head("POST", "/", &format!("Content-Length: {UPLOAD_BYTES}\r\n")) + &"x".repeat(UPLOAD_BYTES));
+    let mut unread = uploads.recv_timeout(PATIENCE).unwrap();
+    eventually("the balancer has written the whole upload", || written_bytes(&site) >= UPLOAD_BYTES);
+    unread.write_all(CLOSING_RESPONSE.as_bytes()).unwrap();
+    check_page(&mut uploader, "the upload");
+
+    check_page(&mut send(&site, "GET", "/"), "the next request");
+}
+
+/// Returns the largest number of bytes that the balancer has written to one tunnel connection.
+fn written_bytes(site: &Site) -> usize {
+    let written = |line: &str| {
+        let send_queue: usize = line.split_whitespace().nth(1).unwrap().parse().unwrap();
+        send_queue + counter(line, "bytes_acked:")
+    };
+    list_connections(site.lb.gossip_address()).lines().map(written).max().unwrap_or(0)
 }
 
 /// A way in which the program ends a connection.
