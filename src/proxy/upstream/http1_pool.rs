@@ -160,13 +160,14 @@ impl UpstreamPool {
         let newest =
             |idle: &[Idle]| idle.iter().rposition(|entry| entry.upstream.server_name.as_deref() == server_name);
 
-        if !is_retryable && now.duration_since(idle.get(newest(idle)?)?.since) >= IDLE_AGE_MAX_NO_RETRY {
-            return None;
-        }
-
         // Try the connections from newest to oldest, and close those that are no longer usable.
         loop {
-            let mut candidate = idle.remove(newest(idle)?);
+            let index = newest(idle)?;
+            if !is_retryable && now.duration_since(idle.get(index)?.since) >= IDLE_AGE_MAX_NO_RETRY {
+                return None;
+            }
+
+            let mut candidate = idle.remove(index);
             if candidate.is_usable(is_retryable, now) {
                 return Some(candidate.upstream);
             }
@@ -293,6 +294,26 @@ mod tests {
             pool.sweep(&admission, Instant::now() + IDLE_AGE_MAX);
             assert_eq!(count(), 0, "only tunnel connections stay longer");
         }
+    }
+
+    #[tokio::test]
+    async fn post_takes_no_old_connection_in_place_of_a_closed_one() {
+        let (listener, backend) = listening_backend().await;
+        let admission = admission_with(1000);
+        let pool = UpstreamPool::default();
+        let start = Instant::now();
+        let now = start + IDLE_AGE_MAX_NO_RETRY;
+
+        let mut accepted = Vec::new();
+        for since in [start, now] {
+            let stream = Stream::Plain(TcpStream::connect(backend.address).await.unwrap());
+            accepted.push(listener.accept().await.unwrap());
+            pool.keep(&admission, &backend, Box::new(Upstream::new(stream, None, None)), since);
+        }
+        drop(accepted.pop());
+
+        assert!(pool.take(&backend, None, false, now).is_none());
+        assert!(pool.take(&backend, None, true, now).is_some());
     }
 
     #[tokio::test]
