@@ -331,7 +331,13 @@ impl<'a> Attempt<'a> {
             .await?
         };
 
-        self.send(Box::new(upstream), downstream, Instant::now()).await
+        let result = self.send(Box::new(upstream), downstream, Instant::now()).await;
+
+        // The tunnel's backend has connected to the application, but could not write to it.
+        if self.connect_error.is_some() {
+            self.lease.record_failure(Instant::now().into());
+        }
+        result
     }
 
     /// Whether the request is sent to the backend in HTTP/2. An upgrade request never is, because only HTTP/1.1 has
