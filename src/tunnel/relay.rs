@@ -43,7 +43,11 @@ const FULL_QUEUE_INTERVAL: Duration = Duration::from_millis(20);
 /// Serves a previously idle tunnel connection that the balancer has begun to use: reads which application it wants,
 /// connects to it, and relays the data.
 pub(crate) async fn serve(mut tls: Box<Stream>, apps: watch::Receiver<Arc<LocalApps>>) {
-    let Ok(Open { app, port, mode }) = wire::receive(&mut tls).await else { return };
+    let Ok(Open { app, port, mode }) = wire::receive(&mut tls).await else {
+        // Reply to a mode of a later version. The balancer would take silence for a dead tunnel.
+        let _ = reply_and_close(&mut tls, Status::Unknown).await;
+        return;
+    };
     let key = (app, port);
     let found = apps.get().get(&key).cloned();
 
