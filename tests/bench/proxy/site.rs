@@ -36,6 +36,7 @@ pub struct Browsers {
 
 pub const PAGES: Browsers = Browsers { file: PAGE, alpn: Alpn::Http2, connections: 16, streams: 4 };
 pub const SINGLE: Browsers = Browsers { file: SMALL, alpn: Alpn::Http2, connections: 1, streams: 1 };
+pub const SINGLE_PAGE: Browsers = Browsers { file: PAGE, ..SINGLE };
 pub const IMAGES: Browsers = Browsers { file: IMAGE, alpn: Alpn::Http2, connections: 8, streams: 2 };
 
 impl Bench {

@@ -4,7 +4,7 @@ use crate::contest::{Bench, Goal, Sample, Unit};
 use crate::link::Host;
 use crate::pairs::{Pairs, Site, Source};
 use crate::peers::Kind;
-use crate::site::{Browsers, IMAGES, PAGES, SINGLE};
+use crate::site::{Browsers, IMAGES, PAGES, SINGLE, SINGLE_PAGE};
 
 /// The sources of responses in these rows.
 #[derive(Clone, Copy)]
@@ -20,6 +20,10 @@ impl Bench {
     }
 
     pub fn tunnel_single(&mut self) -> anyhow::Result<()> {
+        self.cpu_time(Server::KeepingProgram, &SINGLE_PAGE, 0.9)
+    }
+
+    pub fn tunnel_small(&mut self) -> anyhow::Result<()> {
         self.cpu_time(Server::KeepingProgram, &SINGLE, 0.9)
     }
 
