@@ -134,6 +134,9 @@ fn hold_encoders(coding: &str, connections: usize, budget: u64, visitor: Ipv4Add
     let attack: Vec<TcpStream> = (0..connections).map(|_| connect_from(ATTACKER, site.web).unwrap()).collect();
     attack.iter().for_each(|mut stream| stream.write_all(&bytes).unwrap());
     eventually("all responses have begun", || answered() >= 100 * connections);
+    // A site that overloads its worker gets no compression either. This test is about memory, so wait until that has ended.
+    site.wait_until_idle();
+
     let mut client = Client::new(connect_from(visitor, site.web).unwrap());
     client.send(HEADERS, END_HEADERS | END_STREAM, 1, head);
     let page = client.response(1);

@@ -77,7 +77,8 @@ fn withstand<T>(site: &AttackedSite, attack: impl FnOnce() -> T, visit: impl Fn(
     let before = site.peak_bytes();
     let _clients = attack();
     let during = visit();
-    let (peak, after) = (site.final_peak_bytes(), visit());
+    site.wait_until_idle();
+    let (peak, after) = (site.peak_bytes(), visit());
     println!("resident: {before} bytes at first, {peak} at most; {}", site.lb.json("/v1/status")["memory"]);
     // Allow a margin: the allocator has an overhead, and workers keep some buffers. With a budget of 128 MiB and the 17
     // MB of an idle release build, the limit is 195 MB.

@@ -110,15 +110,16 @@ impl AttackedSite {
         1024 * line.trim_end_matches("kB").trim().parse::<u64>().unwrap()
     }
 
-    /// Waits until the balancer has processed an attack, and returns the peak of its memory. Stable memory alone does
-    /// not show that it has finished, because memory stops growing at the budget.
-    pub(super) fn final_peak_bytes(&self) -> u64 {
+    /// Waits until the balancer has processed an attack. Stable memory alone does not show that it has finished, because
+    /// memory stops growing at the budget.
+    pub(super) fn wait_until_idle(&self) {
         poll_slowly(6 * PATIENCE, "the balancer is at rest", String::new, || {
             let (before, cpu_before) = (self.peak_bytes(), self.lb.cpu_time());
             thread::sleep(Duration::from_millis(600));
             let is_idle = self.lb.cpu_time().saturating_sub(cpu_before) < Duration::from_millis(150);
-            Some(self.peak_bytes()).filter(|peak| is_idle && *peak < before + 100_000)
-        })
+            let is_stable = self.peak_bytes() < before + 100_000;
+            (is_idle && is_stable).then_some(())
+        });
     }
 }
 
