@@ -433,7 +433,10 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
     }
 
     /// Records that `count` more bytes of the head, or of a body in memory, were written. After the last one, frees the
-    /// parts of the request that no retry can use. If it `may_be_undelivered`, a retry can use all of them.
+    /// parts of the request that no retry can use.
+    ///
+    /// A request that `may_be_undelivered` stays whole even if memory is scarce, because freeing it could lose it. Its
+    /// bytes still count against the memory budget, so the client that holds the most is evicted.
     #[inline]
     fn record_head_written(&mut self, count: usize, may_be_undelivered: bool) {
         self.sent += count;

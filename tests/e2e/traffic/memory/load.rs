@@ -246,6 +246,12 @@ fn http2_heads_that_wait_to_be_accepted_are_bounded() {
 }
 
 #[test]
+fn http2_heads_that_wait_for_a_receipt_in_the_tunnel_are_bounded() {
+    let bytes = repeated_header(&request("GET", "/hang", &[]), END_STREAM, 3900, 8);
+    Attack { is_paced: true, ..Attack::new((24, 100), bytes) }.run_in_the_tunnel();
+}
+
+#[test]
 fn unfinished_http2_header_blocks_are_bounded() {
     // 700 short headers, and no CONTINUATION frame.
     let block = [&request("GET", "/", &[])[..], &[0x40, 1, b'a', 1, b'b'], &[NEWEST; 700]].concat();
