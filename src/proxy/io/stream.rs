@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{RecvFlags, SendFlags};
 use scrimp_tunnel::{Framing, READ_AHEAD_BYTES};
@@ -354,6 +355,12 @@ pub(crate) fn has_input(tcp: &TcpStream) -> bool {
     !matches!(rustix::net::recv(tcp, &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT), Err(Errno::AGAIN))
 }
 
+/// Whether the peer has closed or reset the connection, even behind unread bytes. Makes a system call, like [`has_input`].
+pub(crate) fn is_closed_by_peer(tcp: &TcpStream) -> bool {
+    let mut sockets = [PollFd::new(tcp, PollFlags::RDHUP)];
+    poll(&mut sockets, Some(&Timespec::default())) != Ok(0)
+}
+
 /// Whether a poll that just returned `Pending` has registered the task's waker. It has not if the task has used up its
 /// cooperative scheduling budget in tokio. The runtime then polls the task again soon anyway.
 pub(crate) fn is_registered() -> bool {
@@ -444,5 +451,18 @@ mod tests {
         // This task has not yielded since the peer closed the connection, so the kernel has seen the EOF but tokio has
         // not.
         assert!(has_input(&tcp) && !is_readable(&tcp));
+    }
+
+    #[tokio::test]
+    async fn close_is_seen_behind_unread_bytes() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut backend = listener.accept().await.unwrap().0.into_std().unwrap();
+
+        backend.write_all(b"frame").unwrap();
+        assert!(has_input(&tcp) && !is_closed_by_peer(&tcp));
+
+        drop(backend);
+        assert!(is_closed_by_peer(&tcp));
     }
 }

@@ -18,7 +18,7 @@ use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 
 use crate::io::buffer::Input;
-use crate::io::stream::{Stream, has_input, is_readable};
+use crate::io::stream::{Stream, has_input, is_closed_by_peer, is_readable};
 use crate::limit::admission::{Admission, BackendSlot};
 
 /// Number of idle connections of one worker to one backend that are preferred: the newest ones. They are enough for the
@@ -76,9 +76,14 @@ impl Upstream {
             reading.poll(&mut Context::from_waker(Waker::noop())).is_pending()
         };
 
-        // With frames, input may only report that the application has closed its connection. The backend then connects
-        // again, so the tunnel connection is still usable.
-        is_silent && !(checks_kernel && stream.framing().is_none() && has_input(stream.tcp()))
+        if !is_silent || !checks_kernel {
+            return is_silent;
+        }
+
+        // A frame may only report that the application has closed its connection. The backend then connects again, so
+        // the tunnel connection is usable unless it was closed itself.
+        let is_framed = stream.framing().is_some();
+        if is_framed { !is_closed_by_peer(stream.tcp()) } else { !has_input(stream.tcp()) }
     }
 
     /// Ends a request whose response was read completely. `keeps_alive` says whether the application accepts another request
