@@ -56,6 +56,9 @@ use crate::upstream::removal::must_abort;
 pub(crate) enum AttemptError {
     /// Nothing was sent, so another backend can get the request.
     NotSent,
+    /// The tunnel's backend has reported that the application got no byte of the request. [`Attempt::run`] treats that
+    /// as a refused connection, and returns [`Self::NotSent`].
+    NotDelivered,
     /// Nothing was sent, because the proxy is short of connections and this client has many requests in progress.
     Refused,
     /// The backend closed the connection too early.
@@ -139,7 +142,7 @@ impl fmt::Display for FailedAttempt {
         write!(f, "{} ", self.backend)?;
         f.write_str(match (self.error, &self.connect_error) {
             (AttemptError::NotSent, Some(error)) => return f.write_str(&connect::explain(error)),
-            (AttemptError::NotSent | AttemptError::Refused, _) => "accepted no request",
+            (AttemptError::NotSent | AttemptError::NotDelivered | AttemptError::Refused, _) => "accepted no request",
             (AttemptError::InvalidResponse(reason), _) => return write!(f, "sent an invalid response: {reason}"),
             (AttemptError::ServerError(status), _) => return write!(f, "responded with status {status}"),
             (AttemptError::ConnectionFailed, _) => "did not respond: its connection failed, or it reset the request",
@@ -306,7 +309,7 @@ impl<'a> Attempt<'a> {
             match self.send(upstream, downstream, now).await {
                 // The tunnel's backend could not connect to the application again. Each further idle connection would cost a
                 // round trip, so open a new one, which has the timeouts and records a failure.
-                Err(AttemptError::NotSent) if self.connect_error.take().is_some() => break,
+                Err(AttemptError::NotDelivered) => break,
                 // The connection was closed while it was idle, and nothing was sent. Try the next idle one.
                 Err(AttemptError::NotSent) => {}
                 // The connection was closed just as the request was sent. Try a new one if the request may be sent
@@ -331,13 +334,15 @@ impl<'a> Attempt<'a> {
             .await?
         };
 
-        let result = self.send(Box::new(upstream), downstream, Instant::now()).await;
-
-        // The tunnel's backend has connected to the application, but could not write to it.
-        if self.connect_error.is_some() {
-            self.lease.record_failure(Instant::now().into());
+        match self.send(Box::new(upstream), downstream, Instant::now()).await {
+            // The tunnel's backend has connected to the application, but could not write to it.
+            Err(AttemptError::NotDelivered) => {
+                self.lease.record_failure(Instant::now().into());
+                self.connect_error = Some(io::ErrorKind::ConnectionRefused.into());
+                Err(AttemptError::NotSent)
+            }
+            other => other,
         }
-        result
     }
 
     /// Whether the request is sent to the backend in HTTP/2. An upgrade request never is, because only HTTP/1.1 has
@@ -367,15 +372,17 @@ impl<'a> Attempt<'a> {
     fn take_idle(&self, server_name: Option<&str>, now: Instant) -> Option<Box<Upstream>> {
         let private = &self.client.private_connections;
         let backend = self.lease.backend();
+        let fits = |upstream: &Upstream| !self.avoids_frames() || upstream.stream.framing().is_none();
 
         if !private.is_empty()
             && cached::fetch_of(self.request).is_none()
             && let Some(upstream) = private.take(self.request.client, backend, server_name)
-            && !(self.avoids_frames() && upstream.stream.framing().is_some())
+            && fits(&upstream)
         {
             return Some(upstream);
         }
 
+        // The worker's pool has only framed connections to such a backend.
         if self.avoids_frames() {
             return None;
         }

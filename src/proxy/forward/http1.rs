@@ -1,6 +1,5 @@
 //! Sends one request over an HTTP/1.1 connection to a backend and relays the response, both at the same time.
 
-use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -228,8 +227,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 Poll::Pending
             }
             Poll::Ready(Err(_)) if upstream.stream.framing().is_some_and(Framing::is_undelivered) => {
-                self.attempt.connect_error = Some(io::ErrorKind::ConnectionRefused.into());
-                Poll::Ready(Err(AttemptError::NotSent))
+                Poll::Ready(Err(AttemptError::NotDelivered))
             }
             Poll::Ready(Err(error)) => {
                 if error == AttemptError::FileNotFound {

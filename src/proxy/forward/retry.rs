@@ -405,7 +405,10 @@ fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &
     }
 
     let result = match error {
-        AttemptError::NotSent | AttemptError::FileNotFound | AttemptError::PageNotFound => Ok(()),
+        AttemptError::NotSent
+        | AttemptError::NotDelivered
+        | AttemptError::FileNotFound
+        | AttemptError::PageNotFound => Ok(()),
         _ if take_retry(error, lease, request) => Ok(()),
         AttemptError::ConnectionLost
         | AttemptError::ConnectionFailed
