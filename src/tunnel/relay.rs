@@ -44,7 +44,8 @@ const FULL_QUEUE_INTERVAL: Duration = Duration::from_millis(20);
 /// connects to it, and relays the data.
 pub(crate) async fn serve(mut tls: Box<Stream>, apps: watch::Receiver<Arc<LocalApps>>) {
     let Ok(Open { app, port, mode }) = wire::receive(&mut tls).await else {
-        // Reply to a mode of a later version. The balancer would take silence for a dead tunnel.
+        // The message may have a mode of a later version, and the balancer would take silence for a dead tunnel. If the
+        // connection has failed instead, the reply does no harm.
         let _ = reply_and_close(&mut tls, Status::Unknown).await;
         return;
     };

@@ -57,7 +57,7 @@ pub(crate) struct Open {
     pub(crate) mode: Mode,
 }
 
-/// What a tunnel connection carries after the reply to [`Open`].
+/// The content of a tunnel connection after the reply to [`Open`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// The bytes of one connection to the application, or its datagrams.

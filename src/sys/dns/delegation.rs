@@ -36,7 +36,7 @@ pub struct Delegation {
     pub is_lame: bool,
 }
 
-/// What the name servers of a zone say about a name.
+/// The response of a zone's name servers to a query for a name.
 enum Step {
     /// The zone is responsible for the name.
     Authoritative,
