@@ -108,7 +108,7 @@ fn generated_file_is_loaded_with_the_new_backend() {
 #[test]
 fn check_names_a_wrong_key_and_help_lists_the_commands() {
     let cluster = Cluster::new();
-    let config = cluster.path("scrimp.toml");
+    let config = cluster.path("config.toml");
     fs::write(&config, "[lb]\npolicyy = 'hash'\n").unwrap();
     let (status, text) = run(&["check", "--config", config.to_str().unwrap()]);
     assert!(status.code() == Some(78) && text.contains("policyy"), "{status}: {text}");

@@ -209,7 +209,7 @@ Resources:
             retry sh /run/install.sh
             umask 027
             secret ${Key} > /etc/scrimp/cluster.key
-            cat > /etc/scrimp/scrimp.toml << 'END'
+            cat > /etc/scrimp/config.toml << 'END'
             [cluster]
             seeds = ["s3://${Seeds}?region=${AWS::Region}"]
             [lb]

@@ -66,7 +66,7 @@ async fn create(
     setup.check(given).await?;
     ports::check_web().map_err(|taken| {
         anyhow!(
-            "{taken}, so nothing was changed. Stop and disable that program. To keep it, write {ETC}/scrimp.toml with \
+            "{taken}, so nothing was changed. Stop and disable that program. To keep it, write {ETC}/config.toml with \
              [lb] first, and run `scrimp init` again: see nginx.md for nginx, and haproxy.md for HAProxy"
         )
     })?;

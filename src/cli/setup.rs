@@ -11,7 +11,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
 use rustix::fs::{Access, access};
-use scrimp_config::{AppConfig, Config, ConfigErrors, ETC, Purpose, SITES_D, SiteFile, Sources, args};
+use scrimp_config::{
+    AppConfig, Config, ConfigErrors, ETC, FORMER_MAIN_FILES, MAIN_FILES, Purpose, SITES_D, SiteFile, Sources, args,
+};
 use scrimp_model::member::Role;
 use scrimp_model::name::ProgramName;
 use scrimp_sys::users;
@@ -93,9 +95,10 @@ pub(super) fn client(role: Role) -> Client {
     Client::new(scrimp_config::admin_socket(role), None)
 }
 
-/// Returns the main configuration file, if there is one.
+/// Returns the main configuration file, if there is one. A file with a former name counts, so that no command takes the
+/// machine for a new one.
 pub(super) fn main_file() -> Option<PathBuf> {
-    existing("scrimp.toml").or_else(|| existing("scrimp.json"))
+    MAIN_FILES.into_iter().chain(FORMER_MAIN_FILES).find_map(existing)
 }
 
 /// Returns the path of a file in `/etc/scrimp` if it exists. A dangling symbolic link counts as existing.
@@ -135,7 +138,7 @@ pub(super) fn write(keys: Option<&str>, main: Option<&str>, site: Option<&SiteFi
         written.push(file);
     }
 
-    let main = main.map(|text| (directory.join("scrimp.toml"), text));
+    let main = main.map(|text| (directory.join(MAIN_FILES[0]), text));
     for (file, text) in main.into_iter().chain(site.map(|site| (site.path.clone(), site.text.as_str()))) {
         if let Err(error) = keygen::write(&file, text.trim_end(), 0o644) {
             let _ = written.iter().try_for_each(fs::remove_file);

@@ -130,7 +130,7 @@ Examples:
   scrimp init --app web:auto,domain=example.com -- ./server     a whole site on one machine
   scrimp init --app site:auto,domain=example.com,files=/srv/site
 
-It needs ports 80, 443 and 7377, and writes /etc/scrimp/cluster.key and /etc/scrimp/scrimp.toml.
+It needs ports 80, 443 and 7377, and writes /etc/scrimp/cluster.key and /etc/scrimp/config.toml.
 It never changes one of these files: if they exist, it only starts the services that do not run.
 With --app, --use or COMMAND, it also writes a site, as `scrimp add` does.
 SPEC is described in `scrimp backend --help`. Add more machines with `scrimp invite`.
@@ -143,7 +143,7 @@ Exit status: 0 if the balancer runs, 1 if not or if the existing file lacks one 
 Examples:
   scrimp lb --seed s3://bucket/prefix --key /etc/scrimp/cluster.key
   scrimp lb --bind 127.0.0.1:7377              only for this machine, needs no key
-  scrimp lb                                    all settings from /etc/scrimp/scrimp.toml
+  scrimp lb                                    all settings from /etc/scrimp/config.toml
   scrimp lb --app web:8080,backend=10.0.0.5,backend=10.0.0.6       for backends that run no scrimp
 
 The balancer opens a port when a backend offers an application for it, and closes it after the last
@@ -261,7 +261,7 @@ Examples:
     #[command(after_help = "\
 Examples:
   scrimp check
-  scrimp check --config ./scrimp.toml --role backend
+  scrimp check --config ./config.toml --role backend
 
 Exit status: 0 if the configuration is valid, 78 if not.")]
     Check(Check),
@@ -421,9 +421,9 @@ Examples:
     /// Translate the configuration of nginx, Caddy or scrimplb into one for scrimp
     #[command(after_help = "\
 Examples:
-  nginx -T | scrimp migrate - > scrimp.toml
-  caddy adapt --config /etc/caddy/Caddyfile | scrimp migrate - > scrimp.toml
-  scrimp migrate scrimp-backend.json applications/*.json > scrimp.toml
+  nginx -T | scrimp migrate - > config.toml
+  caddy adapt --config /etc/caddy/Caddyfile | scrimp migrate - > config.toml
+  scrimp migrate scrimp-backend.json applications/*.json > config.toml
 
 The comments in the result say what to run on which machine. What could not be taken over is listed
 on standard error, each with its file, its line and what to do. Nothing is changed.
@@ -1049,7 +1049,7 @@ pub struct Show {
 /// How to reach the running node.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Client {
-    /// Configuration file [SCRIMP_CONFIG] [default: /etc/scrimp/scrimp.toml, if it exists]
+    /// Configuration file [SCRIMP_CONFIG] [default: /etc/scrimp/config.toml, if it exists]
     #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub config: Option<PathBuf>,
     /// Admin address of the node: unix:PATH or IP:PORT [SCRIMP_ADMIN] [default: unix:/run/scrimp-lb/scrimp.sock and
@@ -1066,7 +1066,7 @@ pub struct Client {
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Options of every node (each also in the environment)")]
 pub struct Common {
-    /// Configuration file [SCRIMP_CONFIG] [default: /etc/scrimp/scrimp.toml, if it exists]
+    /// Configuration file [SCRIMP_CONFIG] [default: /etc/scrimp/config.toml, if it exists]
     #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub config: Option<PathBuf>,
     /// Seed at which nodes find each other: s3://BUCKET/PREFIX, file:///DIR or HOST:PORT; repeatable [SCRIMP_SEED,

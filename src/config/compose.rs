@@ -277,7 +277,7 @@ mod tests {
         let options = args::SiteOptions { apps: specs.to_vec(), ..args::SiteOptions::default() };
         let site = compose_site(None, &options, Some(&program)).unwrap();
         let directory = tempfile::tempdir().unwrap();
-        std::fs::write(directory.path().join("scrimp.toml"), text).unwrap();
+        std::fs::write(directory.path().join("config.toml"), text).unwrap();
 
         let none = |_: &str| None;
         let flags = args::Common::default();

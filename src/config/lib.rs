@@ -68,6 +68,7 @@ use site::Site;
 pub use site::{CANDIDATES, SITES_D, SiteFile, VariableFiles};
 pub use skipped::{SavedApp, Skipped, load_for_start};
 use source::specs_from_flag_or_env;
+pub use source::{FORMER_MAIN_FILES, MAIN_FILES};
 use texts::TextReader;
 pub use texts::{Reread, Texts};
 
@@ -468,13 +469,13 @@ fn read_processes(sources: &Sources<'_>) -> Result<Vec<WrittenProcess>, ConfigEr
 /// a default file that this user cannot read counts as missing.
 ///
 /// # Errors
-/// If `[admin]` has errors, or if nothing in a file can be parsed.
+/// If `[admin]` has errors, if it is unclear which file is the main one, or if nothing in a file can be parsed.
 pub fn admin(sources: &Sources<'_>) -> Result<AdminConfig, ConfigErrors> {
     let config_errors = ErrorCollector::default();
     let other_errors = ErrorCollector::default();
 
     let config_path = sources.config_path();
-    let reader = sources.reader(&other_errors);
+    let reader = sources.reader(&config_errors);
     let main = reader.files.main.as_deref();
     let is_unreadable_default =
         config_path.is_none() && main.is_some_and(|file| scrimp_sys::paths::open(file).is_err());
@@ -491,12 +492,12 @@ pub fn admin(sources: &Sources<'_>) -> Result<AdminConfig, ConfigErrors> {
 /// Reads only the settings of `[lb.alerts]`, and the files that they refer to. Errors in other sections do not matter.
 ///
 /// # Errors
-/// If `[lb.alerts]` has errors.
+/// If `[lb.alerts]` has errors, or if it is unclear which file is the main one.
 pub fn alerts(sources: &Sources<'_>) -> Result<scrimp_alert::Settings, ConfigErrors> {
     let config_errors = ErrorCollector::default();
     let other_errors = ErrorCollector::default();
 
-    let reader = sources.reader(&other_errors);
+    let reader = sources.reader(&config_errors);
     let parsed = source::parse_file(&reader, reader.files.main.as_deref(), None, &other_errors);
     let mut root = Section::new(parsed.root, &other_errors);
 

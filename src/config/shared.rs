@@ -188,7 +188,7 @@ mod tests {
 
     fn shared(toml: &str) -> Vec<SharedSetting> {
         let errors = ErrorCollector::default();
-        let parsed = crate::tree::parse(&Arc::from(Path::new("scrimp.toml")), toml, &errors);
+        let parsed = crate::tree::parse(&Arc::from(Path::new("config.toml")), toml, &errors);
         let lb = LbConfig::read(Section::new(parsed.root, &errors).section("lb"), false);
         errors.into_result(lb).unwrap_or_else(|errors| panic!("{errors}\n{toml}")).shared()
     }

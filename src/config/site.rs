@@ -262,7 +262,7 @@ mod tests {
         let env = |_: &str| None::<String>;
         let path = etc.path().join("sites.d/shop.toml");
         std::fs::create_dir(path.parent().unwrap()).unwrap();
-        std::fs::write(etc.path().join("scrimp.toml"), "").unwrap();
+        std::fs::write(etc.path().join("config.toml"), "").unwrap();
 
         let read = |text: &str| {
             std::fs::write(&path, text).unwrap();

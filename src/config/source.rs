@@ -12,6 +12,12 @@ use super::error::{ErrorCollector, SourcePosition};
 use super::texts::TextReader;
 use super::tree::{self, Node, Parsed, quote};
 
+/// The names that the main file may have in `/etc/scrimp`, one for each syntax.
+pub const MAIN_FILES: [&str; 2] = ["config.toml", "config.json"];
+
+/// The former names of the [`MAIN_FILES`], in the same order. A file with such a name is an error.
+pub const FORMER_MAIN_FILES: [&str; 2] = ["scrimp.toml", "scrimp.json"];
+
 /// Maximum size of a configuration file, enough for about 10,000 applications.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
@@ -85,20 +91,28 @@ impl Files {
     }
 }
 
-/// Chooses the files to read. The main file is `named` if that is given, or else `scrimp.toml` or `scrimp.json` in
-/// `etc`, if one of them exists.
+/// Chooses the files to read. The main file is `named` if that is given, or else the one of [`MAIN_FILES`] that exists in
+/// `etc`.
 pub(super) fn locate(named: Option<&Path>, etc: &Path, config_errors: &ErrorCollector) -> Files {
     if let Some(file) = named {
         let directory = file.parent().unwrap_or_else(|| Path::new(""));
         return Files { main: Some(file.to_owned()), directory: directory.to_owned() };
     }
 
-    let mut found =
-        ["scrimp.toml", "scrimp.json"].map(|name| etc.join(name)).into_iter().filter(|file| may_exist(file));
+    // Ignoring such a file would start a node without its settings.
+    for (former, name) in FORMER_MAIN_FILES.into_iter().zip(MAIN_FILES) {
+        let file = etc.join(former);
+        if file.exists() {
+            let message = format!("the main file has a new name: rename it to {}", etc.join(name).display());
+            config_errors.add(SourcePosition::file(&Arc::from(file)), message);
+        }
+    }
+
+    let mut found = MAIN_FILES.map(|name| etc.join(name)).into_iter().filter(|file| may_exist(file));
     let main = found.next();
 
     if let Some(second) = found.next() {
-        let first = etc.join("scrimp.toml");
+        let first = etc.join(MAIN_FILES[0]);
         config_errors.add(
             SourcePosition::file(&Arc::from(second)),
             format!("both files exist, this one and {}: remove one", first.display()),

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! scrimplb's JSON ──► scrimplb ─┐
-//! nginx -T ─────────► nginx ────┼──► plan ──► print ──► scrimp.toml, with what to run on which machine
+//! nginx -T ─────────► nginx ────┼──► plan ──► print ──► config.toml, with what to run on which machine
 //! caddy adapt ──────► caddy ────┘       └───► notes ──► the lines that could not be translated
 //! ```
 //!
@@ -87,7 +87,7 @@ impl FileSource for BTreeMap<&str, &str> {
 }
 
 /// Translates a configuration, which may be in several files. The format is detected from the content. The plan's
-/// `Display` prints the `scrimp.toml`.
+/// `Display` prints the `config.toml`.
 ///
 /// # Errors
 /// If the files are malformed, or their format is not supported.
@@ -128,7 +128,7 @@ fn unsupported_format_hint(files: &[Input]) -> Option<&'static str> {
     if has_directive(&["reverse_proxy", "php_fastcgi", "file_server", "respond", "redir", "import"]) {
         Some(
             "this is a Caddyfile, which Caddy must translate first: run `caddy adapt --config /etc/caddy/Caddyfile | scrimp \
-             migrate - > scrimp.toml`, with the path of your file",
+             migrate - > config.toml`, with the path of your file",
         )
     } else if has_directive(&["global", "defaults", "frontend", "backend"]) {
         Some(

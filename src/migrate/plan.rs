@@ -52,7 +52,7 @@ pub enum Origin {
     ScrimplbBackend,
 }
 
-/// A value in `scrimp.toml`.
+/// A value in `config.toml`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Setting {
     Flag(bool),
@@ -86,7 +86,7 @@ pub(super) struct Service {
     pub(super) local: Option<Local>,
 }
 
-/// The translated configuration. `Display` prints it as a `scrimp.toml`.
+/// The translated configuration. `Display` prints it as a `config.toml`.
 #[derive(Debug, Clone, Default)]
 pub struct Plan {
     /// The program whose configuration was read.
@@ -129,7 +129,7 @@ impl Plan {
         !self.certificates.is_empty() || self.settings.contains_key("lb.https")
     }
 
-    /// Sets `key` in `table` of the `scrimp.toml`. If the key already has a different value, the longer of two
+    /// Sets `key` in `table` of the `config.toml`. If the key already has a different value, the longer of two
     /// durations wins, and otherwise the first value. The conflict gets a note for `setting` at `position`.
     pub(super) fn set(
         &mut self,

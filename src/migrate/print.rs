@@ -1,4 +1,4 @@
-//! Writes a plan as a `scrimp.toml`. Its comments say what to run on which machine.
+//! Writes a plan as a `config.toml`. Its comments say what to run on which machine.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -42,7 +42,7 @@ impl fmt::Display for Plan {
         }
 
         for service in self.services.iter().filter(|service| service.serves_files()) {
-            writeln!(f, "\n# For the scrimp.toml of the machine with these files, which runs `scrimp backend`:")?;
+            writeln!(f, "\n# For the config.toml of the machine with these files, which runs `scrimp backend`:")?;
             for line in self.service(service).lines() {
                 writeln!(f, "{}", format!("# {line}").trim_end())?;
             }
@@ -78,7 +78,7 @@ impl Plan {
 
         let is_balancer = self.origin != Origin::ScrimplbBackend;
         let machine = if is_balancer { "On the balancer" } else { "On this backend" };
-        writeln!(f, "# {machine}, save this as /etc/scrimp/scrimp.toml. Then run:")?;
+        writeln!(f, "# {machine}, save this as /etc/scrimp/config.toml. Then run:")?;
         if is_balancer {
             writeln!(f, "#   scrimp keygen /etc/scrimp/cluster.key")?;
         } else {
@@ -114,7 +114,7 @@ impl Plan {
                 writeln!(
                     f,
                     "#   {name} has a value with a comma, which --app cannot have. Leave it in `backends`, or copy the [[app]] {name}\n\
-                     #   to the scrimp.toml of a machine that has joined, with its port there and without `backends`"
+                     #   to the config.toml of a machine that has joined, with its port there and without `backends`"
                 )?;
             }
         }

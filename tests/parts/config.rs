@@ -120,9 +120,9 @@ fn fixtures(kind: &str) -> Vec<PathBuf> {
     files
 }
 
-/// Loads a fixture as `scrimp.toml` or `scrimp.json` of a directory with or without a default key.
+/// Loads a fixture as `config.toml` or `config.json` of a directory with or without a default key.
 fn load_fixture(file: &Path, etc: &Etc) -> Result<Config, ConfigErrors> {
-    let name = format!("scrimp.{}", file.extension().unwrap().to_str().unwrap());
+    let name = format!("config.{}", file.extension().unwrap().to_str().unwrap());
     etc.write(&name, &fs::read_to_string(file).unwrap());
     etc.check(&Arguments::default())
 }
@@ -160,7 +160,7 @@ fn with_dns(lines: &str) -> Etc {
     let etc = Etc::new();
     etc.write("tsig.token", "hmac-sha256:lb.example.com:aHVudGVyMg==\n");
     etc.write("api.token", "hunter2\n");
-    etc.write("scrimp.toml", &format!("[lb.dns]\nnames = []\n{}\n", lines.replace("; ", "\n")));
+    etc.write("config.toml", &format!("[lb.dns]\nnames = []\n{}\n", lines.replace("; ", "\n")));
     etc
 }
 
@@ -214,7 +214,7 @@ fn dns_mistakes_name_the_remedy_and_no_token() {
 fn floating_ip_errors_name_the_key_and_show_no_token() {
     let etc = Etc::new();
     let load = |settings: &str| {
-        etc.write("scrimp.toml", &format!("[lb.floating-ip]\n{}", settings.replace("; ", "\n")));
+        etc.write("config.toml", &format!("[lb.floating-ip]\n{}", settings.replace("; ", "\n")));
         etc.check(&Arguments::default())
     };
     let floating =
@@ -240,18 +240,18 @@ fn floating_ip_errors_name_the_key_and_show_no_token() {
     ] {
         let errors = load(settings).unwrap_err().to_string();
         assert!(errors.contains(expected) && !errors.contains("s3cr3t"), "{settings}: {errors}");
-        assert!(errors.contains("scrimp.toml:") && errors.contains("lb.floating-ip"), "{errors}");
+        assert!(errors.contains("config.toml:") && errors.contains("lb.floating-ip"), "{errors}");
     }
 }
 
 #[test]
 fn balancers_of_the_aws_template_have_valid_settings() {
     let template = fs::read_to_string(support::repository("deploy/cloud/aws.yaml")).unwrap();
-    let (_, rest) = template.split_once("cat > /etc/scrimp/scrimp.toml << 'END'").unwrap();
+    let (_, rest) = template.split_once("cat > /etc/scrimp/config.toml << 'END'").unwrap();
     let text =
         rest.split_once("END").unwrap().0.replace("${Domain}", "example.com").replace("${Address}", "203.0.113.1");
     let etc = Etc::new();
-    etc.write("scrimp.toml", &text);
+    etc.write("config.toml", &text);
     let floating = etc.check(&Arguments::default()).unwrap().lb.failover.floating;
     assert_eq!(floating[0].describe(), "aws");
 }
@@ -309,7 +309,7 @@ fn all_settings_are_read() {
     let fixture = fixtures("valid").into_iter().find(|file| file.ends_with("everything.toml")).unwrap();
     let config = load_fixture(&fixture, &etc).unwrap();
     assert_eq!(config.role, Some(Role::Balancer));
-    assert_eq!(config.files, [etc.path("scrimp.toml")]);
+    assert_eq!(config.files, [etc.path("config.toml")]);
     assert_eq!(config.node.name.as_str(), "web-1");
     assert_eq!(config.node.advertise, Advertise::Addr("192.0.2.7:7377".parse().unwrap()));
     assert_eq!(config.cluster.name.as_str(), "prod");
@@ -427,7 +427,7 @@ fn generate_mode_has_certificates_and_default_commands() {
 fn flag_beats_environment_beats_file() {
     let etc = Etc::new();
     etc.write(
-        "scrimp.toml",
+        "config.toml",
         r#"
         node = { name = "file", bind = "127.0.0.1:1", advertise = "127.0.0.1" }
         cluster = { name = "file", seeds = ["file:1", "file:2"], key = "other.key" }
@@ -497,9 +497,9 @@ fn mistakes_name_their_source() {
     let mut arguments = Arguments::env(&[("SCRIMP_NAME", "a b"), ("SCRIMP_SEED", "ftp://x"), ("SCRIMP_APP", "web")]);
     arguments.flags =
         Common { bind: Some("here".to_owned()), log_format: Some("jsno".to_owned()), ..Common::default() };
-    etc.write("scrimp.toml", "[node]\nname = 1\nbind = '127.0.0.1'\n");
+    etc.write("config.toml", "[node]\nname = 1\nbind = '127.0.0.1'\n");
     let text = etc.mistakes(&arguments);
-    let file = etc.path("scrimp.toml");
+    let file = etc.path("config.toml");
     for expected in [
         "--bind: expected an IP address",
         "--log-format: \"jsno\" is not known here: did you mean json?",
@@ -549,14 +549,29 @@ fn large_error_page_is_refused() {
 }
 
 #[test]
+fn main_file_with_its_former_name_is_refused() {
+    for (former, name) in [("scrimp.toml", "config.toml"), ("scrimp.json", "config.json")] {
+        let etc = Etc::new();
+        etc.write(former, "");
+        let expected = format!("{former}: the main file has a new name: rename it to {}", etc.path(name).display());
+        assert!(etc.mistakes(&Arguments::default()).contains(&expected));
+        let of_client = Arguments::default().with(&etc.path(""), scrimp_config::admin).unwrap_err();
+        assert!(of_client.to_string().contains(&expected), "a client would not find the node");
+
+        etc.write("config.toml", "[lb]");
+        assert!(etc.mistakes(&Arguments::default()).contains(&expected), "a new main file does not hide it");
+    }
+}
+
+#[test]
 fn json_is_accepted_but_not_two_default_files() {
     let etc = Etc::new();
-    etc.write("scrimp.json", r#"{"node": {"name": "j"}, "app": [{"name": "web", "port": "8080"}]}"#);
+    etc.write("config.json", r#"{"node": {"name": "j"}, "app": [{"name": "web", "port": "8080"}]}"#);
     let config = etc.check(&Arguments::default()).unwrap();
     assert_eq!((config.node.name.as_str(), config.role), ("j", Some(Role::Backend)));
     assert_eq!(config.apps[0].app.port, port(8080));
-    etc.write("scrimp.toml", "[node]\nname = \"t\"");
-    assert!(etc.mistakes(&Arguments::default()).contains("scrimp.toml: remove one"));
+    etc.write("config.toml", "[node]\nname = \"t\"");
+    assert!(etc.mistakes(&Arguments::default()).contains("config.toml: remove one"));
 }
 
 #[test]
@@ -571,7 +586,7 @@ fn applications_can_have_their_own_files() {
     let config = etc.check(&Arguments::default()).unwrap();
     assert_eq!((names(&config), config.role), (vec!["web".to_owned(), "api".to_owned()], Some(Role::Backend)));
 
-    etc.write("scrimp.toml", "[[app]]\nname = 'main'\nport = 3\npath = '/main'");
+    etc.write("config.toml", "[[app]]\nname = 'main'\nport = 3\npath = '/main'");
     assert_eq!(names(&etc.check(&Arguments::default()).unwrap()), ["main", "web", "api"]);
     assert_eq!(names(&etc.check(&Arguments::apps(&["flag:9"])).unwrap()), ["flag"], "a flag replaces the files");
     let from_env = Arguments::env(&[("SCRIMP_APP", "one:1,path=/one  two:2,path=/two")]);
@@ -624,7 +639,7 @@ fn only_a_backend_needs_applications() {
     assert!(etc.load(&Arguments::default(), Purpose::Run(Role::Balancer)).is_ok());
     let wrong = etc.load(&Arguments::apps(&["web"]), Purpose::Run(Role::Backend)).unwrap_err();
     assert_eq!(wrong.0.len(), 1, "{wrong}");
-    etc.write("scrimp.toml", "app = []");
+    etc.write("config.toml", "app = []");
     let wrong = etc.load(&Arguments::default(), Purpose::Run(Role::Backend)).unwrap_err();
     assert_eq!(wrong.0.len(), 1, "{wrong}");
 }
@@ -657,7 +672,7 @@ fn node_without_key_must_use_loopback() {
 #[test]
 fn invalid_application_causes_no_conflict() {
     let etc = Etc::new();
-    etc.write("scrimp.toml", "[[app]]\nname = 'a'\nport = 1\n[[app]]\nname = 'b'\nport = 2\ndomains = ['b c']");
+    etc.write("config.toml", "[[app]]\nname = 'a'\nport = 1\n[[app]]\nname = 'b'\nport = 2\ndomains = ['b c']");
     let text = etc.mistakes(&Arguments::default());
     assert!(text.contains("domain \"b c\" is not valid") && text.ends_with("\n1 error in the configuration"), "{text}");
 }
@@ -731,7 +746,7 @@ fn automatic_port_and_restarts_need_a_program() {
 fn program_comes_from_the_file_and_its_command_also_from_the_flag() {
     let etc = Etc::new();
     let load = |text: &str, command: &[&str]| {
-        etc.write("scrimp.toml", text);
+        etc.write("config.toml", text);
         let command: Vec<std::ffi::OsString> = command.iter().map(Into::into).collect();
         Arguments::apps(&["web:auto"]).with(etc.0.path(), |sources| {
             let sources = Sources { command: &command, has_program: false, ..*sources };
@@ -852,12 +867,12 @@ fn limits_of_an_offer_are_checked() {
         (domains(1025, 1), Some("at most 1024 domains, these are 1025")),
         (domains(1000, 63), Some("at most 65536 bytes")),
     ] {
-        etc.write("scrimp.toml", &text);
+        etc.write("config.toml", &text);
         match (etc.check(&Arguments::default()), expected) {
             (Ok(_), None) => {}
             (Err(wrong), Some(limit)) => {
                 let text = wrong.to_string();
-                assert!(text.contains(limit) && text.contains("scrimp.toml: "), "{text}");
+                assert!(text.contains(limit) && text.contains("config.toml: "), "{text}");
                 assert_eq!(wrong.0.len(), 1, "{text}");
             }
             (Ok(_), Some(limit)) => panic!("{limit}: not refused"),
@@ -872,13 +887,13 @@ fn client_ignores_mistakes_outside_of_admin() {
     let admin = |arguments: &Arguments| arguments.with(etc.0.path(), scrimp_config::admin);
     let tcp = |text: &str| AdminAddr::Tcp(text.parse::<SocketAddr>().unwrap());
     assert!(admin(&Arguments::default()).unwrap().is_default, "the default applies without any file");
-    etc.write("scrimp.toml", "[node]\nname = 'a b'\ncolour = 1\n[lb\n[admin]\nlisten = '127.0.0.1:5'\n");
+    etc.write("config.toml", "[node]\nname = 'a b'\ncolour = 1\n[lb\n[admin]\nlisten = '127.0.0.1:5'\n");
     assert_eq!(admin(&Arguments::default()).unwrap().listen, [tcp("127.0.0.1:5")]);
     assert_eq!(admin(&Arguments::env(&[("SCRIMP_ADMIN", "127.0.0.1:6")])).unwrap().listen, [tcp("127.0.0.1:6")]);
 
-    etc.write("scrimp.toml", "[admin]\nlisten = 'here'\n");
+    etc.write("config.toml", "[admin]\nlisten = 'here'\n");
     let text = admin(&Arguments::default()).unwrap_err().to_string();
-    assert!(text.contains("scrimp.toml:2:10: admin.listen: expected unix:/PATH or IP:PORT"), "{text}");
+    assert!(text.contains("config.toml:2:10: admin.listen: expected unix:/PATH or IP:PORT"), "{text}");
     let named = |name: &str| {
         let flags = Common { config: Some(etc.path(name)), ..Common::default() };
         admin(&Arguments { flags, ..Arguments::default() })
@@ -894,7 +909,7 @@ fn client_ignores_mistakes_outside_of_admin() {
 fn settings_that_need_a_restart_are_named() {
     let etc = Etc::new();
     let load = |text: &str| {
-        etc.write("scrimp.toml", text);
+        etc.write("config.toml", text);
         etc.load(&Arguments::default(), Purpose::Run(Role::Balancer)).unwrap()
     };
     let old = load("");
@@ -932,9 +947,9 @@ fn settings_that_need_a_restart_are_named() {
 #[test]
 fn proxy_protocol_needs_trusted_proxies() {
     let etc = Etc::new();
-    etc.write("scrimp.toml", "[lb]\nproxy-protocol = [443]\ntrusted-proxies = [\"private\"]");
+    etc.write("config.toml", "[lb]\nproxy-protocol = [443]\ntrusted-proxies = [\"private\"]");
     assert_eq!(etc.check(&Arguments::default()).unwrap().lb.proxy.proxy_protocol, [port(443)]);
-    etc.write("scrimp.toml", "[lb]\nproxy-protocol = [443]");
+    etc.write("config.toml", "[lb]\nproxy-protocol = [443]");
     assert!(etc.mistakes(&Arguments::default()).contains(":2:18: lb.proxy-protocol: trusted-proxies is empty"));
 }
 
@@ -947,7 +962,7 @@ fn https_is_automatic_unless_switched_off() {
         ("[lb.https]\nmode = 'off'", None),
         ("[lb.https]\nmode = 'on'", Some(scrimp_acme::Mode::On)),
     ] {
-        etc.write("scrimp.toml", text);
+        etc.write("config.toml", text);
         assert_eq!(etc.check(&Arguments::default()).unwrap().lb.https.map(|one| one.mode), expected, "{text}");
     }
 }
@@ -955,9 +970,9 @@ fn https_is_automatic_unless_switched_off() {
 #[test]
 fn authority_for_customers_needs_their_credentials() {
     let etc = Etc::new();
-    etc.write("scrimp.toml", "[lb.https]\nauthority = 'google'");
+    etc.write("config.toml", "[lb.https]\nauthority = 'google'");
     assert!(etc.mistakes(&Arguments::default()).contains("Google Trust Services serves only its customers"));
-    etc.write("scrimp.toml", "[lb.https]\nauthority = 'google'\neab = './eab'");
+    etc.write("config.toml", "[lb.https]\nauthority = 'google'\neab = './eab'");
     for (text, is_valid) in [("kid-1\nc2VjcmV0\n", true), ("kid-1\n", false)] {
         etc.write("eab", text);
         let result = etc.check(&Arguments::default()).map(|config| config.lb.https.unwrap().binding.is_some());
@@ -968,13 +983,13 @@ fn authority_for_customers_needs_their_credentials() {
 #[test]
 fn small_limits_stay_consistent() {
     let etc = Etc::new();
-    etc.write("scrimp.toml", "[lb.limits]\nheader-bytes = '2KiB'");
+    etc.write("config.toml", "[lb.limits]\nheader-bytes = '2KiB'");
     assert_eq!(etc.check(&Arguments::default()).unwrap().lb.proxy.limits.target_bytes, 2048);
-    etc.write("scrimp.toml", "[lb.limits]\nheader-bytes = '2KiB'\ntarget-bytes = '4KiB'");
+    etc.write("config.toml", "[lb.limits]\nheader-bytes = '2KiB'\ntarget-bytes = '4KiB'");
     assert!(
         etc.mistakes(&Arguments::default()).contains(":3:16: lb.limits.target-bytes: more than header-bytes (2048)")
     );
-    etc.write("scrimp.toml", "[lb]\nallow = []");
+    etc.write("config.toml", "[lb]\nallow = []");
     assert_eq!(etc.check(&Arguments::default()).unwrap().lb.pools.allow, Allow { rules: vec![] });
 }
 
@@ -998,7 +1013,7 @@ fn deployed_examples_are_valid() {
 fn notices_come_from_the_named_cloud_or_place() {
     let etc = Etc::new();
     let load = |settings: &str, env: &[(&'static str, &str)]| {
-        etc.write("scrimp.toml", &format!("[node]\n{settings}"));
+        etc.write("config.toml", &format!("[node]\n{settings}"));
         let arguments = Arguments::env(env);
         let config = etc.load(&arguments, Purpose::Run(Role::Balancer));
         config.map(|config| config.node.notices).map_err(|mistakes| mistakes.to_string())

@@ -27,7 +27,7 @@ const REASONS = [
 
 const [program, checkout] = process.argv.slice(2).map((path) => resolve(path));
 const [folder, base] = [mkdtempSync(`${tmpdir()}/cache-suite-`), `http://127.0.0.1:${LISTEN}`];
-writeFileSync(`${folder}/scrimp.toml`, `[lb]
+writeFileSync(`${folder}/config.toml`, `[lb]
 bind = ["127.0.0.1"]
 hold = "0s"
 [[app]]
@@ -47,7 +47,7 @@ const env = {
 const start = (command, ...words) => spawn(command, words, { cwd: checkout, env, stdio: ["ignore", "ignore", "inherit"] });
 const children = [
   start("node", "test-engine/server/server.mjs"),
-  start(program, "lb", "--config", `${folder}/scrimp.toml`, "--admin", `unix:${folder}/admin.sock`, "--bind", "127.0.0.1:0"),
+  start(program, "lb", "--config", `${folder}/config.toml`, "--admin", `unix:${folder}/admin.sock`, "--bind", "127.0.0.1:0"),
 ];
 process.on("exit", () => {
   children.forEach((child) => child.kill("SIGKILL"));

@@ -435,7 +435,7 @@ def run_scrimp(configs, outputs):
     served, files, ports = "", "", []
     for config, output in zip(configs, outputs):
         output = re.sub(r'(?m)^(# )?name = "', rf'\g<0>c{config.port}-', output)
-        own, *commented = re.split(r"(?m)^# For the scrimp.toml .*$", output)
+        own, *commented = re.split(r"(?m)^# For the config.toml .*$", output)
         apps = own[own.index("\n[[app]]") :] if "\n[[app]]" in own else ""
         served, files = served + apps, files + re.sub(r"(?m)^# ?", "", "".join(commented))
         ports += [config.port] if apps or commented else []

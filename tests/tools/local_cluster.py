@@ -41,9 +41,9 @@ class Node:
         seeds.mkdir(exist_ok=True)
         if not key.exists():
             subprocess.run([program, "keygen", key], check=True, capture_output=True)
-        (home / "scrimp.toml").write_text(settings)
+        (home / "config.toml").write_text(settings)
         self.socket = home / "admin.sock"
-        self.options = ["--config", home / "scrimp.toml", "--admin", f"unix:{self.socket}"]
+        self.options = ["--config", home / "config.toml", "--admin", f"unix:{self.socket}"]
         subprocess.run(["ip", "address", "add", address, "dev", "lo"], check=True)
         command = [program, role, *self.options, "--name", name, "--key", key, "--seed", f"file://{seeds}"]
         command += ["--bind", f"{address}:7377", *arguments]

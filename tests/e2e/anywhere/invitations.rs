@@ -119,7 +119,7 @@ fn line_of_a_backend_gives_no_cluster_key_and_no_members_name() {
     wait_answer(&lb, listen, "shop");
     assert_ne!(http_get(listen, "bank.example", "/").unwrap().0, 200);
     let secret = fs::read_to_string(&cluster.key).unwrap();
-    assert!(["cluster.key", "scrimp.toml"].iter().all(|name| !new.file(name).contains(secret.trim())));
+    assert!(["cluster.key", "config.toml"].iter().all(|name| !new.file(name).contains(secret.trim())));
 }
 
 #[test]

@@ -439,7 +439,7 @@ fn keygen_prints_a_usable_key() {
 fn check_describes_a_valid_configuration() {
     let directory = tempfile::tempdir().unwrap();
     let key = write_key(directory.path(), "cluster.key");
-    let file = directory.path().join("scrimp.toml");
+    let file = directory.path().join("config.toml");
     fs::write(
         &file,
         "[node]\nname = \"web-1\"\n[cluster]\nname = \"shop\"\nkey = \"cluster.key\"\nseeds = [\"10.0.0.1:7377\"]\n\
@@ -469,7 +469,7 @@ fn check_describes_a_valid_configuration() {
 #[test]
 fn check_refuses_port_auto_of_a_balancer() {
     let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("scrimp.toml");
+    let file = directory.path().join("config.toml");
     fs::write(&file, "[node]\nbind = \"127.0.0.1:0\"\n[lb]\n[[app]]\nname = \"web\"\nport = \"auto\"\n").unwrap();
     let check = format!("check --config {}", file.display());
     let (status, text) = run_scrimp(&check);
@@ -510,7 +510,7 @@ fn check_reports_every_mistake() {
             continue;
         }
         let directory = tempfile::tempdir().unwrap();
-        let file = format!("scrimp.{}", path.extension().unwrap().to_str().unwrap());
+        let file = format!("config.{}", path.extension().unwrap().to_str().unwrap());
         fs::copy(&path, directory.path().join(&file)).unwrap();
         let output = scrimp().current_dir(directory.path()).args(["check", "--config", &file]).output().unwrap();
         let text = String::from_utf8_lossy(&output.stderr).into_owned();

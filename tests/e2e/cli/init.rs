@@ -124,7 +124,7 @@ fn one_command_makes_a_machine_balancer_and_backend() {
         before=$(state)
         scrimp init $app -- ./server
         scrimp init
-        refused 'this site. Nothing was changed. Edit /etc/scrimp/scrimp.toml' scrimp init --app api:9000
+        refused 'this site. Nothing was changed. Edit /etc/scrimp/config.toml' scrimp init --app api:9000
         refused 'this site, --name.' scrimp init --name other -- sleep 100
         [ "$before" = "$(state)" ]"#,
     );

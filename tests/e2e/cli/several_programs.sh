@@ -123,7 +123,7 @@ wait_for '[ "$(journalctl -t shooter | grep -c "The attack begins")" -ge 4 ]'
 scrimp delete shooter
 
 echo "== the port of a [[use]] stays taken when the launcher or the node dies"
-printf '\n[[use]]\napp = "db"\nport = 5999\n' >> /etc/scrimp/scrimp.toml
+printf '\n[[use]]\napp = "db"\nport = 5999\n' >> /etc/scrimp/config.toml
 scrimp reload
 runuser -u blog -- python3 -c 'import contextlib, os, socket, time
 while not os.path.exists("/tmp/over"):
@@ -139,4 +139,4 @@ for victim in launcher node; do
 done
 touch /tmp/over
 wait $!
-sed -i '/^\[\[use/,$d' /etc/scrimp/scrimp.toml
+sed -i '/^\[\[use/,$d' /etc/scrimp/config.toml

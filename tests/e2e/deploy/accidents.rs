@@ -335,7 +335,7 @@ systemctl daemon-reload
 {steps}
 useradd --system --gid scrimp scrimp-backend
 install -d -o scrimp /var/lib/scrimp/seeds
-sed -n '/^\[\[app/,$p' backend.toml >> /etc/scrimp/scrimp.toml
+sed -n '/^\[\[app/,$p' backend.toml >> /etc/scrimp/config.toml
 systemctl reload scrimp-lb
 systemctl start scrimp-backend
 systemctl reload scrimp-backend
@@ -345,12 +345,12 @@ runuser -u alice -- scrimp status || [ $? = 3 ]
 # The backend saves the balancer's address, and its user cannot signal the balancer.
 until grep balancer /var/lib/scrimp-backend/default.backend.members; do sleep 0.1; done
 runuser -u scrimp-backend -- sh -c "kill -0 $(systemctl show --property MainPID --value scrimp-lb)" && exit 1
-cp /etc/scrimp/scrimp.toml /tmp/right
-echo 'colour = "red"' >> /etc/scrimp/scrimp.toml
+cp /etc/scrimp/config.toml /tmp/right
+echo 'colour = "red"' >> /etc/scrimp/config.toml
 systemctl reload scrimp-lb && exit 1
 systemctl reload scrimp-backend && exit 1
 scrimp status || [ $? = 3 ]
-cp /tmp/right /etc/scrimp/scrimp.toml
+cp /tmp/right /etc/scrimp/config.toml
 systemctl reload scrimp-lb scrimp-backend
 systemctl restart scrimp-lb
 # An application notes whether scrimp still runs when a shutdown stops it.
@@ -395,7 +395,7 @@ systemctl disable scrimp-backend
 mv /etc/scrimp /root/balancer
 rm /etc/default/scrimp
 scrimp demo-app --listen 0.0.0.0:8080 --name web &
-scrimp lb --config /root/balancer/scrimp.toml --key /root/balancer/cluster.key --admin unix:/run/lb.sock \
+scrimp lb --config /root/balancer/config.toml --key /root/balancer/cluster.key --admin unix:/run/lb.sock \
     --seed file:///var/lib/scrimp/seeds &
 until scrimp healthcheck --admin unix:/run/lb.sock; do sleep 0.1; done
 $(scrimp invite --admin unix:/run/lb.sock) --app web:8080,domain=example.com
@@ -457,7 +457,7 @@ curl -fsS http://127.0.0.1:8000/install.sh | sh
 systemctl is-active scrimp-lb scrimp-backend && exit 1
 [ -z "$(ls -A /etc/scrimp)" ]
 scrimp keygen /etc/scrimp/cluster.key
-printf '[cluster]\nseeds = ["10.0.0.1:7377"]\n[[app]]\nname = "web"\nport = 8000\n' > /etc/scrimp/scrimp.toml
+printf '[cluster]\nseeds = ["10.0.0.1:7377"]\n[[app]]\nname = "web"\nport = 8000\n' > /etc/scrimp/config.toml
 systemctl enable --now scrimp-lb scrimp-backend
 until curl -fsS http://10.0.0.1/SHA256SUMS > /dev/null; do sleep 0.1; done
 # An upgrade starts the new program without losing a request.
@@ -478,7 +478,7 @@ grep lost /srv/answers && exit 1
 dpkg --purge scrimp
 systemctl is-active scrimp-lb scrimp-backend && exit 1
 [ -s /etc/scrimp/cluster.key ]
-[ -s /etc/scrimp/scrimp.toml ]
+[ -s /etc/scrimp/config.toml ]
 "#;
     let text = run_under_systemd(script, Some(&files));
     assert!(text.contains("is damaged or was changed"), "{text}");
@@ -588,7 +588,7 @@ fn packaged_balancer_and_backend_share_a_machine() {
     let machine = Machine::new();
     machine.install("scrimp-lb.service");
     let (lb, backend) = (deployed("lb.toml"), deployed("backend.toml"));
-    machine.write("/etc/scrimp/scrimp.toml", &(lb + &backend[backend.find("\n[[app]]").unwrap()..]));
+    machine.write("/etc/scrimp/config.toml", &(lb + &backend[backend.find("\n[[app]]").unwrap()..]));
     let _app = Running(machine.command("/usr/bin/scrimp demo-app --listen 0.0.0.0:8080 --name shop").spawn().unwrap());
 
     let lb = machine.start("scrimp-lb.service");
@@ -641,8 +641,8 @@ fn check_closed_files(machine: &Machine) {
     let run = |line: &str| assert!(machine.command("sh -c").arg(line).status().unwrap().success(), "{line}");
     run("mkdir -p /etc/scrimp/closed && echo secret > /etc/scrimp/closed/token && chmod 0700 /etc/scrimp/closed");
     run("cd /etc/scrimp && chown root:root cluster.key && chmod 0600 cluster.key closed/token");
-    run("cp /etc/scrimp/scrimp.toml /etc/scrimp/before && \
-         printf '[admin]\\ntoken = \"closed/token\"\\n' >> /etc/scrimp/scrimp.toml");
+    run("cp /etc/scrimp/config.toml /etc/scrimp/before && \
+         printf '[admin]\\ntoken = \"closed/token\"\\n' >> /etc/scrimp/config.toml");
     let mut fixes = 0;
     loop {
         let (code, text) = machine.scrimp("check");
@@ -662,13 +662,13 @@ fn check_closed_files(machine: &Machine) {
     }
     assert_eq!(fixes, 2, "first the directory and the key, then the file in the directory");
     run("cd /etc/scrimp && echo 'customer c2NyaW1w' > eab && chown root:scrimp eab && chmod 0640 eab && \
-         printf '[lb.https]\\neab = \"eab\"\\n' >> /etc/scrimp/scrimp.toml");
+         printf '[lb.https]\\neab = \"eab\"\\n' >> /etc/scrimp/config.toml");
     let note = "scrimp-backend.service can read /etc/scrimp/eab";
     assert!(machine.scrimp("check").1.contains(note), "{}", machine.scrimp("check").1);
     run("groupadd scrimp-lb && usermod --append --groups scrimp-lb scrimp && chgrp scrimp-lb /etc/scrimp/eab");
     let (code, text) = machine.scrimp("check");
     assert!(code == 0 && !text.contains(note), "{text}");
-    run("mv /etc/scrimp/before /etc/scrimp/scrimp.toml");
+    run("mv /etc/scrimp/before /etc/scrimp/config.toml");
 }
 
 /// `systemctl reload` fails if the new configuration is refused, and reloads only its own service.
@@ -682,11 +682,11 @@ fn check_reload_command(machine: &Machine) {
     assert!(is_done && text.contains("rules and limits are in use") && !text.contains("offered"), "{text}");
     let (is_done, text) = reload("scrimp-backend.service");
     assert!(is_done && text.contains("application offered") && !text.contains("rules"), "{text}");
-    let right = machine.command("cat /etc/scrimp/scrimp.toml").output().unwrap().stdout;
-    machine.write("/etc/scrimp/scrimp.toml", "[lb]\nbnd = 1\n");
+    let right = machine.command("cat /etc/scrimp/config.toml").output().unwrap().stdout;
+    machine.write("/etc/scrimp/config.toml", "[lb]\nbnd = 1\n");
     let (is_done, text) = reload("scrimp-lb.service");
     assert!(!is_done && text.contains("did you mean bind?"), "{text}");
-    machine.write("/etc/scrimp/scrimp.toml", &String::from_utf8(right).unwrap());
+    machine.write("/etc/scrimp/config.toml", &String::from_utf8(right).unwrap());
     assert!(reload("scrimp-lb.service").0);
 }
 

@@ -45,7 +45,7 @@ impl Machine {
 
         // A backend starts only if it has something to offer.
         let idle = "[[app]]\nname = 'idle'\nport = 1\ninternal = true\n";
-        fs::write("/etc/scrimp/scrimp.toml", config + idle).unwrap();
+        fs::write("/etc/scrimp/config.toml", config + idle).unwrap();
 
         let backend = Running(scrimp().arg("backend").env("STATE_DIRECTORY", cluster.path("state")).spawn().unwrap());
         lb.wait_alive(&["a", "lb"]);

@@ -31,7 +31,7 @@ impl Machine {
 
         fs::create_dir_all(machine.path("sites.d")).unwrap();
         fs::copy(&machine.cluster.key, machine.path("cluster.key")).unwrap();
-        machine.write("scrimp.toml", main_file);
+        machine.write("config.toml", main_file);
         machine
     }
 
@@ -130,7 +130,7 @@ fn commands_apply_no_pending_edit_of_another_file() {
     eventually("the sites are served", || others() == unchanged);
 
     // Edit, add and delete files, and do not reload.
-    for file in ["scrimp.toml", "sites.d/blog.toml", "sites.d/listed.toml"] {
+    for file in ["config.toml", "sites.d/blog.toml", "sites.d/listed.toml"] {
         machine.edit(file, |text| text.replace(CLOSED, ""));
     }
     machine.write("users", EDITED_USERS);
@@ -151,7 +151,7 @@ fn commands_apply_no_pending_edit_of_another_file() {
     assert!(machine.expect(&format!("add other --app old:{port},domain=a.test"), 78).contains("`scrimp reload`"));
 
     // Broken files block neither a deploy nor its rollback. The rollback does not apply the site's own edit either.
-    let broken = ["scrimp.toml", "sites.d/blog.toml", "users"];
+    let broken = ["config.toml", "sites.d/blog.toml", "users"];
     for file in broken {
         machine.edit(file, |text| text + "[broken\n");
     }
@@ -408,7 +408,7 @@ fn start_applies_no_half_of_a_change() {
 
     // The main file cannot be skipped.
     web.end();
-    machine.write("scrimp.toml", &main.replace(CLOSED, ""));
+    machine.write("config.toml", &main.replace(CLOSED, ""));
     machine.write("sites.d/admin.toml", "[broken");
     assert_eq!(machine.spawn("backend", "web").wait_end().code(), Some(78));
 }

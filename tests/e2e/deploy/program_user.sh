@@ -30,7 +30,7 @@ END
 chmod 0755 /srv/shop/1/shop
 cp /srv/shop/1/shop /srv/shop/2/
 ln -s 1 /srv/shop/current
-config=/etc/scrimp/scrimp.toml
+config=/etc/scrimp/config.toml
 cat > $config <<'END'
 [cluster]
 seeds = ["10.0.0.1:7377"]

@@ -37,7 +37,7 @@ impl Machines {
         lab.node("lb").wait_ready();
 
         let config = format!("[cluster]\nseeds = ['{}']\n", lab.at("lb", GOSSIP_PORT));
-        fs::write("/etc/scrimp/scrimp.toml", config).unwrap();
+        fs::write("/etc/scrimp/config.toml", config).unwrap();
         fs::copy(&lab.cluster.key, "/etc/scrimp/cluster.key").unwrap();
 
         let mut command = scrimp();

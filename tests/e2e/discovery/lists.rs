@@ -351,7 +351,7 @@ fn command_takes_quoted_arguments() {
 #[test]
 fn check_accepts_lists_of_a_balancer() {
     let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("scrimp.toml");
+    let file = directory.path().join("config.toml");
     let check = |port: &str| {
         let app = format!("[[app]]\nname = \"web\"\nport = {port}\nbackends = \"10.0.0.5\"\n");
         fs::write(&file, format!("[node]\nbind = \"127.0.0.1:0\"\n{app}")).unwrap();

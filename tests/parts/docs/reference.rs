@@ -45,7 +45,7 @@ fn identifiers<'t>(text: &'t str, prefix: &'t str) -> impl Iterator<Item = &'t s
 /// no keys at that position.
 fn offered_keys(file: &str, apps: &[String]) -> Vec<String> {
     let etc = tempfile::tempdir().unwrap();
-    fs::write(etc.path().join("scrimp.toml"), file).unwrap();
+    fs::write(etc.path().join("config.toml"), file).unwrap();
     let (flags, env) = (Common::default(), |_: &str| None::<String>);
     let sources = Sources { apps, etc: etc.path(), ..Sources::new(&flags, &env) };
     let errors = scrimp_config::load(&sources, Purpose::Inspect).err().map(|errors| errors.0).unwrap_or_default();

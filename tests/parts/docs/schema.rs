@@ -105,8 +105,10 @@ impl Schema {
 
     /// Parses a file of this schema's kind, and returns the errors about the key or table at `path`.
     fn errors(&self, text: String, path: &str) -> Vec<String> {
-        let file = SiteFile { name: "shop".parse().unwrap(), path: self.etc.path().join("scrimp.toml"), text };
-        let site = Some(&file).filter(|_| self.name == "site");
+        let is_site = self.name == "site";
+        let file_name = if is_site { "scrimp.toml" } else { "config.toml" };
+        let file = SiteFile { name: "shop".parse().unwrap(), path: self.etc.path().join(file_name), text };
+        let site = is_site.then_some(&file);
         if site.is_none() {
             // Remove the old file first: truncating it would make the test five times slower on ext4.
             let _ = fs::remove_file(&file.path);

@@ -24,7 +24,7 @@ const CLIENTS: [(&str, &str); 4] = [
 /// Lets the balancer reach web-1 directly. It advertises its public address, so web-1 also needs a route without NAT.
 const ALLOW_DIRECT: &str = r#"
 ssh root@10.0.0.11 ip route add 198.18.0.1 via 10.0.0.1
-sed -i '/^\[lb\]/a direct = ["10.0.0.0/8", "198.18.0.0/15"]' /etc/scrimp/scrimp.toml
+sed -i '/^\[lb\]/a direct = ["10.0.0.0/8", "198.18.0.0/15"]' /etc/scrimp/config.toml
 scrimp reload"#;
 
 /// Gives web-1 a Redis, and two sites with WebSockets. `tunnel` listens at 127.0.0.1, so only the tunnel reaches it.
@@ -55,7 +55,7 @@ scrimp deploy tunnel /srv/tunnel"#;
 /// Lets web-2 use the Redis of web-1.
 const USE_REDIS: &str = r#"
 ssh root@10.0.0.1 scrimp invite --renew web-2 --use cache | scrimp join --renew
-printf '[[use]]\napp = "cache"\nport = 6379\n' >> /etc/scrimp/scrimp.toml
+printf '[[use]]\napp = "cache"\nport = 6379\n' >> /etc/scrimp/config.toml
 scrimp reload"#;
 
 /// Adds a domain to the site `tunnel` without a new release, which must not restart its program.

@@ -56,7 +56,7 @@ class Hook(http.BaseHTTPRequestHandler):
         self.send_response(204)
         self.end_headers()
 http.HTTPServer(("127.0.0.1", 9000), Hook).serve_forever()'
-    printf '[lb.alerts]\nwebhook = "http://127.0.0.1:9000/"\nafter = "2s"\n' >> /etc/scrimp/scrimp.toml
+    printf '[lb.alerts]\nwebhook = "http://127.0.0.1:9000/"\nafter = "2s"\n' >> /etc/scrimp/config.toml
     touch /tmp/alerts
     scrimp reload
 }

@@ -48,7 +48,7 @@ fn wordpress_outlasts_deploys_and_works_behind_nginx() {
     run(&lab, "laptop", &format!("IMAGE={image}\n{}", include_str!("php_deploys.sh")));
 
     let settings = NGINX.split("```\n").find(|block| block.starts_with("mode = ")).unwrap();
-    lab.run(LB, &format!("sed -i '/^\\[lb\\]/r /dev/stdin' /etc/scrimp/scrimp.toml <<'END'\n{settings}END"));
+    lab.run(LB, &format!("sed -i '/^\\[lb\\]/r /dev/stdin' /etc/scrimp/config.toml <<'END'\n{settings}END"));
     lab.run(LB, &blocks(NGINX)[0].script);
     run(&lab, LB, "wait_for 'ss -ltnp sport 443 | grep nginx'");
     run(&lab, "laptop", "wait_for 'get /first/ -I'");

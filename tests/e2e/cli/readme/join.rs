@@ -70,7 +70,7 @@ fn invited_machines_serve_within_15_s() {
     let directory = |machine: &str| machines.directory.join(machine).join("etc/scrimp");
     let mode = |file: &str| directory(WEB).join(file).metadata().unwrap().permissions().mode() & 0o777;
     assert!([0o600, 0o640].contains(&mode("cluster.key")));
-    assert_eq!(mode("scrimp.toml"), 0o644);
+    assert_eq!(mode("config.toml"), 0o644);
 
     // A used invitation is rejected and reveals no secret. A new one adds another balancer.
     let used = "refuses this invitation: it was used before, by ";
@@ -108,7 +108,7 @@ fn join_names_what_is_in_the_way() {
         log().contains("it responds over TCP but not over UDP. What to do: allow UDP port 7377").then_some(())
     });
     assert!(log().contains("the clock of this machine is 60 min behind that of the balancer"));
-    let configured = "/etc/scrimp/scrimp.toml exists, so this machine is configured already";
+    let configured = "/etc/scrimp/config.toml exists, so this machine is configured already";
     refuse(&machines, WEB, &format!("{second} {app}"), configured);
 
     // A restart of the balancer invalidates its invitations.
@@ -125,7 +125,7 @@ fn join_names_what_is_in_the_way() {
 fn second_balancer_gets_the_settings_but_no_secret() {
     const ALLOW: &str = "allow = [{domains = [\"example.com\"]}]";
     let mut machines = cluster();
-    let file = |machine: &str| machines.directory.join(machine).join("etc/scrimp/scrimp.toml");
+    let file = |machine: &str| machines.directory.join(machine).join("etc/scrimp/config.toml");
     let (first, second, third) = (file(LB), file(LB_2), file(WEB));
     let restart = |machines: &mut Machines, settings: &str| {
         machines.running.clear();

@@ -145,7 +145,7 @@ impl World {
         fs::create_dir_all(self.disk.join("run/scrimp-backend")).unwrap();
         let users = "root:x:0:0::/root:/bin/sh\nshop:x:2001:2001::/:/bin/sh\nother:x:2002:2002::/:/bin/sh\n";
         let groups = "root:x:0:\nshop:x:2001:\nother:x:2002:\n";
-        for (name, text) in [("passwd", users), ("group", groups), ("scrimp/scrimp.toml", MAIN_FILE)] {
+        for (name, text) in [("passwd", users), ("group", groups), ("scrimp/config.toml", MAIN_FILE)] {
             fs::write(self.disk.join("etc").join(name), text).unwrap();
         }
         fs::copy(&self.lab.cluster.key, self.disk.join("etc/scrimp/cluster.key")).unwrap();
