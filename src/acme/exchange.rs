@@ -71,7 +71,7 @@ pub struct Index {
 pub(super) type Others = BTreeMap<NodeId, (DocumentDigest, Arc<Index>)>;
 
 /// The digests of this balancer's pending ACME challenges that the other balancers need: every TLS-ALPN-01 challenge,
-/// and the HTTP-01 challenges for domains in the setting `lb.https.pass-challenges`.
+/// and the HTTP-01 challenges for domains in the setting `lb.acme.pass-challenges`.
 pub(super) type Challenges = BTreeMap<CertificateName, [u8; 32]>;
 
 /// Whether all other balancers have confirmed that they can respond to the challenge with this digest.

@@ -23,7 +23,7 @@ pub(super) fn conflict(pools: &Pools) -> Option<Reason> {
         }
     };
 
-    let remedy = "give it another port, or set lb.https.mode = \"off\" and restart scrimp";
+    let remedy = "give it another port, or set lb.acme.mode = \"off\" and restart scrimp";
     Some(Reason::new(format!("{owner} has port 443")).with_remedy(remedy))
 }
 

@@ -114,7 +114,7 @@ pub struct Https {
     authority: Authority,
     binding: Option<Binding>,
     keys: KeySource,
-    /// The domains of `lb.https.pass-challenges`, whose applications may respond to ACME challenges themselves.
+    /// The domains of `lb.acme.pass-challenges`, whose applications may respond to ACME challenges themselves.
     passed: Vec<DomainPattern>,
     /// The current certificates. [`Inbox`] adds those from other balancers and from certificate stores.
     chains: watch::Sender<Arc<Chains>>,

@@ -45,7 +45,7 @@ const PRIVATE_ENDINGS: [&str; 15] = [
 const RESERVED: [&str; 3] = ["example.com", "example.net", "example.org"];
 
 /// The reason that is shown for a name that a public CA cannot issue a certificate for.
-const NOT_PUBLIC: &str = "this balancer's CA (lb.https.authority) issues no certificates for private or reserved names";
+const NOT_PUBLIC: &str = "this balancer's CA (lb.acme.authority) issues no certificates for private or reserved names";
 
 /// Why this balancer orders no certificate for a domain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -263,7 +263,7 @@ mod tests {
         let files = [CertificateReport { names: vec!["bank.de".to_owned()], ..CertificateReport::default() }];
 
         for (name, reason) in [
-            ("shop.test", "lb.https.authority"),
+            ("shop.test", "lb.acme.authority"),
             ("new.de", "no ready backend"),
             ("bank.de", "in a file"),
             ("old.de", "no application"),

@@ -164,7 +164,7 @@ pub(super) struct Session {
     /// What the other balancers have published about certificates. It shows which of this balancer's ACME challenges
     /// they have received.
     pub(super) others: watch::Receiver<Arc<Others>>,
-    /// The domains of `lb.https.pass-challenges`, whose applications may respond to ACME challenges themselves.
+    /// The domains of `lb.acme.pass-challenges`, whose applications may respond to ACME challenges themselves.
     pub(super) passed: Vec<DomainPattern>,
     pub(super) dns_01: Arc<Dns01>,
     pub(super) client: Client,
@@ -348,7 +348,7 @@ impl Session {
         })
     }
 
-    /// Whether `name` is covered by `lb.https.pass-challenges`, so that the balancers forward HTTP-01 requests with
+    /// Whether `name` is covered by `lb.acme.pass-challenges`, so that the balancers forward HTTP-01 requests with
     /// unknown tokens to its application.
     fn is_passed(&self, name: &CertificateName) -> bool {
         matches!(name, CertificateName::Host(host) if self.passed.iter().any(|domain| domain.covers(host)))

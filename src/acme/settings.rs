@@ -1,4 +1,4 @@
-//! The settings of `[lb.https]`. This module does no I/O.
+//! The settings of `[lb.acme]`. This module does no I/O.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use scrimp_model::redact;
 
 use crate::Binding;
 
-/// The settings of `[lb.https]`, if automatic HTTPS is enabled.
+/// The settings of `[lb.acme]`, if automatic HTTPS is enabled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
     /// When automatic HTTPS is enabled.

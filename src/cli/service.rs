@@ -83,8 +83,8 @@ impl Unit {
     pub(super) fn readable_keys(&self, config: &Config) -> Vec<String> {
         let Some(account) = self.account() else { return Vec::new() };
 
-        let of_https = config.lb.https.iter().flat_map(|https| &https.binding_file);
-        let keys = of_https.chain(config.lb.proxy.certificates.iter().map(|certificate| &certificate.key));
+        let of_acme = config.lb.acme.iter().flat_map(|acme| &acme.binding_file);
+        let keys = of_acme.chain(config.lb.proxy.certificates.iter().map(|certificate| &certificate.key));
         let keys = keys.map(PathBuf::as_path).chain(config.lb.failover.token_files());
 
         let note = |key: &Path| {
@@ -186,7 +186,7 @@ fn required_files(config: &Config, role: Role) -> Vec<RequiredFile> {
         let lb = &config.lb;
         paths.extend(lb.proxy.certificates.iter().flat_map(|files| [files.chain.clone(), files.key.clone()]));
         paths.extend(lb.proxy.backend_tls.ca.clone());
-        paths.extend(lb.https.iter().flat_map(|https| https.binding_file.clone()));
+        paths.extend(lb.acme.iter().flat_map(|acme| acme.binding_file.clone()));
         paths.extend(lb.failover.token_files().map(Path::to_owned));
         executable.extend(lb.failover.programs().map(|path| (path.to_owned(), Access::READ_OK | Access::EXEC_OK)));
         if let (Mode::Generate, Some(TemplateSource::File(template))) =

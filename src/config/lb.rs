@@ -43,7 +43,7 @@ pub struct LbConfig {
     /// The settings of generate mode, `None` in proxy mode.
     pub generate: Option<scrimp_generate::Config>,
     /// The ACME settings. `None` if automatic HTTPS is off.
-    pub https: Option<scrimp_acme::Settings>,
+    pub acme: Option<scrimp_acme::Settings>,
     /// The webhook for alerts, and the heartbeat URL that a ready balancer requests regularly.
     pub alerts: scrimp_alert::Settings,
     /// The public addresses, the floating IP address and the DNS records.
@@ -81,7 +81,8 @@ impl LbConfig {
         let proxy = read_proxy(&mut section, needs_files);
         let generate = section.section("generate");
         let mut generate = read_generate(generate, mode, needs_files, &proxy);
-        let https = super::https::read(section.section("https"), needs_files);
+        section.refuse_former("https", "this table has a new name: write [lb.acme]");
+        let acme = super::acme::read(section.section("acme"), needs_files);
         let alerts = super::alerts::read(super::alerts::section(&mut section), needs_files);
         let failover = super::failover::read(&mut section, needs_files);
         section.finish();
@@ -105,11 +106,11 @@ impl LbConfig {
 
         if let Some(generate) = &mut generate {
             generate.lb.needs_ready_path = failover.is_on();
-            generate.lb.pass_challenges = https.iter().flat_map(|https| &https.pass_challenges).cloned().collect();
+            generate.lb.pass_challenges = acme.iter().flat_map(|acme| &acme.pass_challenges).cloned().collect();
         }
 
         let generate = if is_proxy { None } else { generate };
-        Self { mode, proxy, pools, generate, https, alerts, failover, given }
+        Self { mode, proxy, pools, generate, acme, alerts, failover, given }
     }
 
     /// Returns a warning for each setting in `[lb]` that is given but has no effect in the current mode (proxy or
@@ -125,7 +126,7 @@ impl LbConfig {
                     "with this template: nginx and HAProxy use the longer of response and response-pause for both. Set \
                      both"
                 }
-                Some(generator) if key == "https.pass-challenges" && generator.uses("https.authority") => {
+                Some(generator) if key == "acme.pass-challenges" && generator.uses("acme.authority") => {
                     "for a domain that no certificate in a file covers: use lb.mode = \"proxy\""
                 }
                 Some(_) => "with this template: use lb.mode = \"proxy\"",

@@ -13,6 +13,7 @@
 //! `scrimp join`. `texts` keeps what was read, so that a node can read one file again without the others.
 //! `skipped` lets a node start without the sites that have errors.
 
+mod acme;
 mod admin;
 mod alerts;
 mod app;
@@ -23,7 +24,6 @@ mod dns;
 mod error;
 mod failover;
 mod floating;
-mod https;
 mod key;
 mod lb;
 mod log;

@@ -226,7 +226,7 @@ pub fn restart_needed(old: &Config, new: &Config) -> Vec<&'static str> {
         ("lb.mode", old.lb.mode != new.lb.mode),
         ("lb.bind", old.lb.proxy.bind != new.lb.proxy.bind),
         ("lb.workers", old.lb.proxy.workers != new.lb.proxy.workers),
-        ("lb.https", old.lb.https != new.lb.https),
+        ("lb.acme", old.lb.acme != new.lb.acme),
     ]
     .into_iter()
     .filter_map(|(name, differs)| differs.then_some(name))
@@ -236,7 +236,7 @@ pub fn restart_needed(old: &Config, new: &Config) -> Vec<&'static str> {
 impl LbConfig {
     /// Adopts all settings of `new`, except those that need a restart: see [`restart_needed`].
     pub fn reload(&mut self, new: Self) {
-        let Self { mode: _, https: _, proxy, pools, generate, alerts, failover, given } = new;
+        let Self { mode: _, acme: _, proxy, pools, generate, alerts, failover, given } = new;
 
         self.proxy = scrimp_model::proxy_settings::Config {
             bind: self.proxy.bind.clone(),

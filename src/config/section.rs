@@ -219,6 +219,14 @@ impl<'n> Section<'n> {
         }
     }
 
+    /// Records `message` as an error if the table has `key`, which an earlier build has accepted. The message must give the
+    /// new form.
+    pub(super) fn refuse_former(&mut self, key: &str, message: &str) {
+        if let Some(entry) = self.entries.remove(key) {
+            self.config_errors.add(entry.position, message);
+        }
+    }
+
     /// Records every remaining key as unknown. Call this after all known keys were taken.
     pub(super) fn finish(mut self) {
         self.finish_keys();

@@ -33,10 +33,10 @@ const SHARED: &[(&str, Get)] = &[
     ("lb.hsts", |lb| Some(lb.proxy.https.hsts.as_deref().map_or(SharedValue::Unset, text))),
     ("lb.trusted-proxies", |lb| Some(networks(&lb.proxy.trusted_proxies))),
     ("lb.proxy-protocol", |lb| Some(SharedValue::public(list(&lb.proxy.proxy_protocol)))),
-    ("lb.https.mode", |lb| Some(https_mode(lb))),
-    ("lb.https.authority", |lb| Some(authority(&lb.https.as_ref()?.authority))),
-    ("lb.https.eab", |lb| Some(SharedValue::secret(lb.https.as_ref()?.binding.is_some()))),
-    ("lb.https.pass-challenges", |lb| Some(SharedValue::public(texts(&lb.https.as_ref()?.pass_challenges)))),
+    ("lb.acme.mode", |lb| Some(acme_mode(lb))),
+    ("lb.acme.authority", |lb| Some(authority(&lb.acme.as_ref()?.authority))),
+    ("lb.acme.eab", |lb| Some(SharedValue::secret(lb.acme.as_ref()?.binding.is_some()))),
+    ("lb.acme.pass-challenges", |lb| Some(SharedValue::public(texts(&lb.acme.as_ref()?.pass_challenges)))),
     ("lb.alerts.webhook", |lb| Some(SharedValue::secret(lb.alerts.webhook.is_some()))),
     ("lb.alerts.after", |lb| Some(text(&humantime::format_duration(lb.alerts.after).to_string()))),
     ("lb.alerts.heartbeat", |lb| Some(SharedValue::secret(lb.alerts.heartbeat.is_some()))),
@@ -160,8 +160,8 @@ fn provider(name: Option<&str>) -> SharedValue {
     }
 }
 
-fn https_mode(lb: &LbConfig) -> SharedValue {
-    text(match lb.https.as_ref().map(|https| https.mode) {
+fn acme_mode(lb: &LbConfig) -> SharedValue {
+    text(match lb.acme.as_ref().map(|acme| acme.mode) {
         Some(Mode::Auto) => "auto",
         Some(Mode::On) => "on",
         None => "off",
@@ -196,17 +196,17 @@ mod tests {
     #[test]
     fn copy_has_the_same_settings() {
         for toml in [
-            "[lb]\nallow = []\n[lb.https]\nmode = 'off'",
+            "[lb]\nallow = []\n[lb.acme]\nmode = 'off'",
             "[lb]\nallow = [{ domains = ['*.b.de', 'a.de'], ports = [80], networks = ['10.0.0.1', '::1'] }, {}]",
             "[lb]\npolicy = 'hash'\nhttps-redirect = false\nhsts = 'max-age=5; a=\"b\"'",
             "[lb]\ntrusted-proxies = ['cloudflare', '192.0.2.1', 'private']\nproxy-protocol = [443, 80]",
             "[lb]\ndirect = []",
             "[lb]\ndirect = ['private', '100.64.0.0/10']",
-            "[lb.https]\nmode = 'on'\nauthority = 'https://ca.example/directory'",
-            "[lb.https]\nauthority = 'letsencrypt-staging'",
-            "[lb.https]\nauthority = 'zerossl'",
-            "[lb.https]\nauthority = 'google'",
-            "[lb.https]\npass-challenges = ['mail.example', '*.shop.example']",
+            "[lb.acme]\nmode = 'on'\nauthority = 'https://ca.example/directory'",
+            "[lb.acme]\nauthority = 'letsencrypt-staging'",
+            "[lb.acme]\nauthority = 'zerossl'",
+            "[lb.acme]\nauthority = 'google'",
+            "[lb.acme]\npass-challenges = ['mail.example', '*.shop.example']",
             "[lb.alerts]\nafter = '90500ms'",
             "[lb.floating-ip]\nprovider = 'aws'\naddress = '203.0.113.100'",
             "[lb.dns]\nprovider = 'route53'\nnames = ['b.example', 'a.example']\nttl = '2m'",
@@ -247,13 +247,13 @@ mod tests {
 
     #[test]
     fn secrets_and_foreign_keys_are_not_copied() {
-        let mut settings = shared("[lb.https]\nauthority = 'https://ca.example/directory?token=hidden'");
+        let mut settings = shared("[lb.acme]\nauthority = 'https://ca.example/directory?token=hidden'");
         assert!(!format!("{settings:?}").contains("hidden"));
 
         settings[0].value = SharedValue::Toml("[]\nmode = 'generate'".into());
         settings.push(SharedSetting { key: "lb.generate.reload".into(), value: text("reboot") });
 
-        assert_eq!(not_copied(&settings), ["lb.allow", "lb.https.authority"]);
+        assert_eq!(not_copied(&settings), ["lb.allow", "lb.acme.authority"]);
         assert_eq!(shared(&tables(&settings)), shared(""));
     }
 }

@@ -38,7 +38,7 @@ pub(crate) const TRANSPORTS: [Transport; 3] = [Transport::Http, Transport::Tcp, 
 const LB_KEYS: [&str; 16] = [
     BACKEND_TLS,
     "lb.certificate",
-    "lb.https",
+    "lb.acme",
     "lb.https-redirect",
     "lb.policy",
     "lb.proxy-protocol",
@@ -128,7 +128,7 @@ impl Declaration {
                 | "floating-ip" | "dns",
                 _,
             )
-            | ("https", "mode") => true,
+            | ("acme", "mode") => true,
             ("timeouts", "response") if has_both => timeouts.response >= timeouts.response_pause,
             ("timeouts", "response-pause") if has_both => timeouts.response_pause >= timeouts.response,
             ("timeouts", _) => self.has(&format!("lb.{key}")),

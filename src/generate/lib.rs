@@ -401,7 +401,7 @@ impl Generator {
 
         // The setting that forwards ACME challenges to the application has an effect only for domains with a configured
         // certificate file.
-        key != "https.pass-challenges"
+        key != "acme.pass-challenges"
             || environment.lb.pass_challenges.iter().all(|domain| environment.is_in_file(domain))
     }
 

@@ -221,7 +221,7 @@ impl Rejected {
             if *port == HTTPS_PORT && !claims_https_port(pools) {
                 return Failure::new(
                     "HTTPS is not served, because another program or your own configuration has port 443",
-                    "free the port, or set lb.https.mode = \"off\" and restart scrimp",
+                    "free the port, or set lb.acme.mode = \"off\" and restart scrimp",
                 );
             }
 

@@ -17,7 +17,7 @@ pub struct LbSettings {
     pub proxy_protocol: Vec<Port>,
     /// Whether port 80 redirects to HTTPS.
     pub https_redirect: bool,
-    /// The domains of `lb.https.pass-challenges`.
+    /// The domains of `lb.acme.pass-challenges`.
     pub pass_challenges: Vec<DomainPattern>,
     /// Timeouts for clients and backends.
     pub timeouts: Timeouts,

@@ -97,12 +97,17 @@ impl Template {
 
         match Declaration::parse(text) {
             Ok(declaration) => Ok(Self { tera, file, declaration }),
-            Err(name) => Err(TemplateError {
-                file,
-                line: None,
-                what: format!("`applies:` has the unknown name {name:?}"),
-                remedy: "correct or remove it: the comment at the top of templates/nginx.conf.tera lists the names",
-            }),
+            Err(name) => {
+                // `name` is a slice of `text`, so their addresses give its position.
+                let offset = name.as_ptr().addr() - text.as_ptr().addr();
+                let line = text[..offset].matches('\n').count() + 1;
+                let remedy = match name {
+                    "lb.https" => "write its new name, lb.acme",
+                    _ => "correct or remove it: the comment at the top of templates/nginx.conf.tera lists the names",
+                };
+                let what = format!("`applies:` has the unknown name {name:?}");
+                Err(TemplateError { file, line: Some(line), what, remedy })
+            }
         }
     }
 

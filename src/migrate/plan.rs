@@ -126,7 +126,7 @@ impl Plan {
 
     /// Whether the balancer will have certificates, from files or from automatic HTTPS.
     fn has_certificates(&self) -> bool {
-        !self.certificates.is_empty() || self.settings.contains_key("lb.https")
+        !self.certificates.is_empty() || self.settings.contains_key("lb.acme")
     }
 
     /// Sets `key` in `table` of the `config.toml`. If the key already has a different value, the longer of two
@@ -261,7 +261,7 @@ impl Plan {
 
         if chain.starts_with("/etc/letsencrypt/") {
             let message = "certbot cannot renew this without the old server. Before the certificate expires, remove \
-                           [[lb.certificate]] and [lb.https]: then scrimp gets certificates automatically";
+                           [[lb.certificate]] and [lb.acme]: then scrimp gets certificates automatically";
             self.notes.advise(position, chain, message);
         }
 
@@ -355,8 +355,8 @@ impl Plan {
         if self.origin != Origin::ScrimplbBackend {
             // Turn automatic HTTPS off unless the old server used it. By default, scrimp would get certificates, and
             // redirect sites that had no HTTPS before.
-            let https = self.settings.entry("lb.https").or_default();
-            https.entry("mode").or_insert_with(|| Setting::Text("off".to_owned()));
+            let acme = self.settings.entry("lb.acme").or_default();
+            acme.entry("mode").or_insert_with(|| Setting::Text("off".to_owned()));
         }
     }
 

@@ -16,7 +16,7 @@ const BRIEF_BYTES_MAX: usize = 300;
 /// The name and value of a setting on which all balancers must agree.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedSetting {
-    /// The setting's full name, such as `lb.https.authority`.
+    /// The setting's full name, such as `lb.acme.authority`.
     pub key: String,
     /// The value in use.
     pub value: SharedValue,

@@ -564,6 +564,18 @@ fn main_file_with_its_former_name_is_refused() {
 }
 
 #[test]
+fn former_keys_are_refused_with_their_new_form() {
+    let cases =
+        [("[lb]\n[lb.https]\nmode = 'off'", "config.toml:2:5: lb.https: this table has a new name: write [lb.acme]")];
+    for (text, expected) in cases {
+        let etc = Etc::new();
+        etc.write("config.toml", text);
+        let mistakes = etc.mistakes(&Arguments::default());
+        assert!(mistakes.contains(expected), "{mistakes}");
+    }
+}
+
+#[test]
 fn json_is_accepted_but_not_two_default_files() {
     let etc = Etc::new();
     etc.write("config.json", r#"{"node": {"name": "j"}, "app": [{"name": "web", "port": "8080"}]}"#);
@@ -958,24 +970,24 @@ fn https_is_automatic_unless_switched_off() {
     let etc = Etc::new();
     for (text, expected) in [
         ("", Some(scrimp_acme::Mode::Auto)),
-        ("[lb.https]\nauthority = 'letsencrypt-staging'", Some(scrimp_acme::Mode::Auto)),
-        ("[lb.https]\nmode = 'off'", None),
-        ("[lb.https]\nmode = 'on'", Some(scrimp_acme::Mode::On)),
+        ("[lb.acme]\nauthority = 'letsencrypt-staging'", Some(scrimp_acme::Mode::Auto)),
+        ("[lb.acme]\nmode = 'off'", None),
+        ("[lb.acme]\nmode = 'on'", Some(scrimp_acme::Mode::On)),
     ] {
         etc.write("config.toml", text);
-        assert_eq!(etc.check(&Arguments::default()).unwrap().lb.https.map(|one| one.mode), expected, "{text}");
+        assert_eq!(etc.check(&Arguments::default()).unwrap().lb.acme.map(|one| one.mode), expected, "{text}");
     }
 }
 
 #[test]
 fn authority_for_customers_needs_their_credentials() {
     let etc = Etc::new();
-    etc.write("config.toml", "[lb.https]\nauthority = 'google'");
+    etc.write("config.toml", "[lb.acme]\nauthority = 'google'");
     assert!(etc.mistakes(&Arguments::default()).contains("Google Trust Services serves only its customers"));
-    etc.write("config.toml", "[lb.https]\nauthority = 'google'\neab = './eab'");
+    etc.write("config.toml", "[lb.acme]\nauthority = 'google'\neab = './eab'");
     for (text, is_valid) in [("kid-1\nc2VjcmV0\n", true), ("kid-1\n", false)] {
         etc.write("eab", text);
-        let result = etc.check(&Arguments::default()).map(|config| config.lb.https.unwrap().binding.is_some());
+        let result = etc.check(&Arguments::default()).map(|config| config.lb.acme.unwrap().binding.is_some());
         assert_eq!(result.is_ok_and(|has_binding| has_binding), is_valid, "{text:?}");
     }
 }

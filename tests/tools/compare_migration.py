@@ -440,7 +440,7 @@ def run_scrimp(configs, outputs):
         served, files = served + apps, files + re.sub(r"(?m)^# ?", "", "".join(commented))
         ports += [config.port] if apps or commented else []
     trusted = next((line for output in outputs for line in output.splitlines() if line.startswith("trusted-proxies")), "")
-    (DIRECTORY / "lb.toml").write_text(f"[lb]\nworkers = 1\n{trusted}\n[lb.https]\nmode = 'off'\n{served}")
+    (DIRECTORY / "lb.toml").write_text(f"[lb]\nworkers = 1\n{trusted}\n[lb.acme]\nmode = 'off'\n{served}")
     (DIRECTORY / "backend.toml").write_text(files)
     admin = f"unix:{DIRECTORY}/lb.sock"
     node = lambda role, port: [SCRIMP, role, "-c", f"{role}.toml", "--key", "key", "--name", role, "--bind", f"127.0.0.1:{port}"]

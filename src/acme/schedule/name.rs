@@ -503,7 +503,7 @@ impl Name {
                 None => report.set_problem(text, Some(KEEP_OLD_KEY.to_owned())),
             }
         } else if held.fit == Fit::OtherCa && is_valid {
-            let text = format!("{subject} is from another CA than lb.https.authority, and is not replaced yet");
+            let text = format!("{subject} is from another CA than lb.acme.authority, and is not replaced yet");
             match reason {
                 Some(reason) => reason.set_cause_of(&text, report),
                 None => report.set_problem(text, None),

@@ -48,7 +48,7 @@ fn difference(key: &str, balancers: &[(&NodeName, &[SharedSetting])]) -> Option<
 
     let describe = |(value, names)| format!("{value} on {}", Vec::from_iter(names).join(", "));
     let values: Vec<String> = values.into_iter().map(describe).collect();
-    let step = if key.starts_with("lb.https.") { "restart those that you change" } else { "run `scrimp reload`" };
+    let step = if key.starts_with("lb.acme.") { "restart those that you change" } else { "run `scrimp reload`" };
     let problem = Problem::new(key, format!("the balancers differ in {key} ({})", values.join("; ")));
     Some(problem.with_remedy(format!("give all of them the same value, then {step}")))
 }

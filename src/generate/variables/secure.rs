@@ -148,7 +148,7 @@ fn behind_proxy(
     HttpServer { challenges: server.challenges, redirects: true, path_map, ..served }
 }
 
-/// Makes the hosts in `lb.https.pass-challenges` forward ACME challenges to their application, by moving them to copies
+/// Makes the hosts in `lb.acme.pass-challenges` forward ACME challenges to their application, by moving them to copies
 /// of their `server` blocks. The generated configuration cannot tell scrimp's challenge tokens from the application's.
 /// So this applies only to hosts with a configured certificate file, for which scrimp orders no certificate.
 pub(super) fn pass_challenges(servers: &mut Vec<HttpServer>, environment: &Environment) {

@@ -104,7 +104,7 @@ pub(super) fn certificates(
             "for a wildcard, add [lb.dns] with a token for its zone, or a certificate as [[lb.certificate]]: see tls.md"
         } else {
             let on = Setting::Text("on".to_owned());
-            plan.set(position, &name, "lb.https", "mode", on);
+            plan.set(position, &name, "lb.acme", "mode", on);
             for issuer in issuers {
                 self::issuer(issuer, plan);
             }

@@ -44,7 +44,7 @@ fn block(owner: &mut Directive, all: &[Assignment], outer: &[String], notes: &mu
 
     file_conditions(inner, notes);
     for location in inner.extract_if(.., |directive| is_for_certbot(directive)) {
-        let message = "certbot's challenges no longer work here: before the certificate expires, remove [[lb.certificate]] and [lb.https]";
+        let message = "certbot's challenges no longer work here: before the certificate expires, remove [[lb.certificate]] and [lb.acme]";
         notes.advise(&location.position, &location.text(), message);
     }
 

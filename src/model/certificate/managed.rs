@@ -33,7 +33,7 @@ pub struct Managed {
     /// authorization. These are all TLS-ALPN-01 challenges (RFC 8737), and the HTTP-01 challenges of the domains in
     /// `passed`.
     pub challenges: Vec<(CertificateName, [u8; 32])>,
-    /// The domains of `lb.https.pass-challenges`. ACME challenges for them that this cluster has not ordered are
+    /// The domains of `lb.acme.pass-challenges`. ACME challenges for them that this cluster has not ordered are
     /// forwarded to their applications.
     pub passed: Vec<DomainPattern>,
 }

@@ -17,7 +17,7 @@ use crate::Node;
 /// Prepares the ACME client. Returns `None` if automatic HTTPS is off, or if there is no cluster key, from which the
 /// balancers derive the keys that they share.
 pub(super) fn prepare(config: &Config) -> Option<Https> {
-    let settings = config.lb.https.as_ref()?;
+    let settings = config.lb.acme.as_ref()?;
 
     let template = match &config.lb.generate {
         Some(generate) if config.lb.mode == scrimp_config::Mode::Generate => Some(&generate.template),
@@ -31,7 +31,7 @@ pub(super) fn prepare(config: &Config) -> Option<Https> {
 
     if config.cluster.keys.is_empty() {
         if settings.mode == Mode::On {
-            warn!("lb.https is off, because it needs a cluster key: create one with `scrimp keygen`");
+            warn!("lb.acme is off, because it needs a cluster key: create one with `scrimp keygen`");
         }
         return None;
     }

@@ -289,7 +289,7 @@ impl Manager {
         let is_only_for_auto_https = routes.all(|route| route.https == AutoHttps::Copy);
 
         match (is_only_for_auto_https, self.shared.tls.has_files()) {
-            (true, false) => "set lb.https.mode = \"off\" and restart scrimp",
+            (true, false) => "set lb.acme.mode = \"off\" and restart scrimp",
             (true, true) => "remove lb.certificate to serve only HTTP",
             (false, _) => "give the application another listen port",
         }

@@ -1,6 +1,6 @@
 //! Responds to the ACME HTTP-01 challenges with which a CA validates a name (RFC 8555, 8.3).
 //!
-//! No backend gets a request for a CA's file, except for the domains of `lb.https.pass-challenges`. Otherwise a backend
+//! No backend gets a request for a CA's file, except for the domains of `lb.acme.pass-challenges`. Otherwise a backend
 //! could obtain a certificate of its own. The response needs no state, so it is correct even for a name that this
 //! balancer has not learned yet.
 

@@ -437,8 +437,8 @@ impl Shop {
     }
 
     fn balancer(&self, number: u8, arguments: &[&str]) -> Node {
-        let https = format!("[lb.https]\nmode = \"on\"\nauthority = {:?}\n", self.pebble.directory());
-        balancer(&self.cluster, number, &https, arguments)
+        let acme = format!("[lb.acme]\nmode = \"on\"\nauthority = {:?}\n", self.pebble.directory());
+        balancer(&self.cluster, number, &acme, arguments)
     }
 
     fn app(&self) -> String {

@@ -662,7 +662,7 @@ fn check_closed_files(machine: &Machine) {
     }
     assert_eq!(fixes, 2, "first the directory and the key, then the file in the directory");
     run("cd /etc/scrimp && echo 'customer c2NyaW1w' > eab && chown root:scrimp eab && chmod 0640 eab && \
-         printf '[lb.https]\\neab = \"eab\"\\n' >> /etc/scrimp/config.toml");
+         printf '[lb.acme]\\neab = \"eab\"\\n' >> /etc/scrimp/config.toml");
     let note = "scrimp-backend.service can read /etc/scrimp/eab";
     assert!(machine.scrimp("check").1.contains(note), "{}", machine.scrimp("check").1);
     run("groupadd scrimp-lb && usermod --append --groups scrimp-lb scrimp && chgrp scrimp-lb /etc/scrimp/eab");

@@ -38,7 +38,7 @@ fn elastic_ip_moves_to_the_surviving_balancer() {
     let start = |lab: &mut Lab, host: &str| {
         let (own, endpoint) = (lab.address(host), moto.endpoint());
         let config = format!(
-            "[lb]\npublic-addresses = [\"{own}\"]\nhttps.mode = \"off\"\n\
+            "[lb]\npublic-addresses = [\"{own}\"]\nacme.mode = \"off\"\n\
              [lb.floating-ip]\nprovider = \"aws\"\naddress = \"{floating}\"\nendpoint = \"{endpoint}\"\n"
         );
         lab.start_with(host, "lb", &config, &[]);
@@ -94,7 +94,7 @@ fn backend_finds_out_that_the_provider_has_not_moved_the_address() {
     cloud.add_server("lb1", lab.address("lb1"));
     lab.ip("lb1", &format!("address add {floating}/32 dev lo\n"));
     lab.filter("lb1", &[format!("ip daddr {floating} meta l4proto tcp reject with tcp reset")]);
-    let config = format!("[lb]\npublic-addresses = ['{}']\nhttps.mode = 'off'\n{}", lab.address("lb1"), cloud.config());
+    let config = format!("[lb]\npublic-addresses = ['{}']\nacme.mode = 'off'\n{}", lab.address("lb1"), cloud.config());
     lab.start_with("lb1", "lb", &config, &[]);
     lab.start_backend("web", &["web"], &[]);
     let problems = || lab.node("lb1").problems();

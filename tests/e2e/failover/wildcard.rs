@@ -63,7 +63,7 @@ impl World {
 }
 
 fn https(pebble: &Pebble) -> String {
-    format!("[lb.https]\nmode = \"on\"\nauthority = {:?}\n", pebble.directory())
+    format!("[lb.acme]\nmode = \"on\"\nauthority = {:?}\n", pebble.directory())
 }
 
 fn dns(provider: &str) -> String {
@@ -269,7 +269,7 @@ fn nginx_serves_the_wildcard() {
     let commands = nginx.config(TemplateSource::Nginx);
     let config = format!(
         "[lb]\nmode = \"generate\"\n[lb.generate]\ntemplate = \"nginx\"\ntarget = {:?}\ncheck = {:?}\nreload = {:?}\n\
-         [lb.https]\nauthority = {:?}\n{}",
+         [lb.acme]\nauthority = {:?}\n{}",
         commands.target,
         commands.check.unwrap(),
         commands.reload.unwrap(),

@@ -78,7 +78,7 @@ impl Services {
     pub(super) fn settings(&self) -> String {
         let (authority, provider) = (self.pebble.directory(), self.knot.settings(Key::Writer));
         format!(
-            "[lb.https]\nmode = 'on'\nauthority = '{authority}'\n\
+            "[lb.acme]\nmode = 'on'\nauthority = '{authority}'\n\
              [lb.dns]\nnames = ['{SHOP}']\nttl = '1s'\n{provider}\
              [lb.alerts]\nwebhook = 'http://{ADDRESS}:{}/'\nafter = '3s'\n",
             self.webhook.port()

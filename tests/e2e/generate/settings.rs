@@ -148,8 +148,8 @@ fn check_names_exactly_the_balancer_settings_without_effect() {
     // Each key with a value, and the templates that use it: nginx, stream, HAProxy, own.
     let keys = [
         ("allow", "[{}]", "nsho"),
-        ("https.mode", "\"off\"", "nsho"),
-        ("https.authority", "\"https://127.0.0.1:1/dir\"", "nh"),
+        ("acme.mode", "\"off\"", "nsho"),
+        ("acme.authority", "\"https://127.0.0.1:1/dir\"", "nh"),
         ("policy", "\"hash\"", "nsh"),
         ("trusted-proxies", "[\"private\"]", "nsh"),
         ("proxy-protocol", "[8000]", "nsh"),
@@ -168,7 +168,7 @@ fn check_names_exactly_the_balancer_settings_without_effect() {
         ("hold", "\"1s\"", ""),
         ("on-removal", "\"kill\"", ""),
         ("hsts", "\"1y\"", ""),
-        ("https.pass-challenges", "[\"mail.example\"]", "nh"),
+        ("acme.pass-challenges", "[\"mail.example\"]", "nh"),
         ("error-page", "[]", ""),
         ("request-log.file", "\"journal\"", ""),
         ("temporary-files.max-size", "\"1GB\"", ""),
@@ -191,7 +191,7 @@ fn check_names_exactly_the_balancer_settings_without_effect() {
 #[test]
 fn check_names_passed_challenges_without_a_certificate_file() {
     let cluster = Cluster::new();
-    let lines = "https.mode = \"on\"\nhttps.pass-challenges = [\"mail.example\"]\n";
+    let lines = "acme.mode = \"on\"\nacme.pass-challenges = [\"mail.example\"]\n";
     let notes = notes(&cluster, &(generate(&cluster, "nginx") + lines));
     assert!(notes.iter().any(|note| note.contains("no certificate in a file covers")), "{notes:#?}");
 }

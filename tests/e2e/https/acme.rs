@@ -35,7 +35,7 @@ fn cluster(names: &[String], faults: &[(&str, &str)]) -> (Cluster, Pebble) {
 }
 
 fn settings(pebble: &Pebble) -> String {
-    format!("[lb.https]\nmode = \"on\"\nauthority = {:?}\n", pebble.directory())
+    format!("[lb.acme]\nmode = \"on\"\nauthority = {:?}\n", pebble.directory())
 }
 
 /// Returns how many names have a certificate.
@@ -165,7 +165,7 @@ impl Trio {
         Self::start_with(count, "")
     }
 
-    /// Starts the balancers, with more lines for `[lb.https]`.
+    /// Starts the balancers, with more lines for `[lb.acme]`.
     fn start_with(count: usize, https: &str) -> Self {
         let names: Vec<String> = (0..count).map(|number| format!("site{number}.test")).collect();
         let (cluster, pebble) = cluster(&[], &[]);
@@ -540,7 +540,7 @@ fn log_has_the_whole_link_that_ends_a_pause() {
     let link = format!("https://ca.test/sfe/v1/unpause?jwt={}.end", "aB-_".repeat(600));
     *faulty.unpause_link.lock().unwrap() = Some(link.clone());
 
-    let settings = format!("[lb.https]\nmode = \"on\"\nauthority = \"https://{}/dir\"\n", faulty.address);
+    let settings = format!("[lb.acme]\nmode = \"on\"\nauthority = \"https://{}/dir\"\n", faulty.address);
     let lb = cluster.balancer("lb", &settings);
     let origin = Origin::http_line("origin");
     let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
@@ -625,7 +625,7 @@ fn public_addresses_get_certificates() {
     write_hosts(&["shop.test"], &[ip]);
     lab.cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
     let settings =
-        format!("[lb]\npublic-addresses = ['{ip}', '{ipv6}']\n[lb.https]\nauthority = {:?}\n", pebble.directory());
+        format!("[lb]\npublic-addresses = ['{ip}', '{ipv6}']\n[lb.acme]\nauthority = {:?}\n", pebble.directory());
     lab.start_with("lb", "lb", &settings, &[]);
     lab.start_backend("web", &["web,domain=shop.test", "any"], &[]);
     wait_held(lab.node("lb"), 3);
@@ -644,7 +644,7 @@ fn check_taken_port_443(cluster: &Cluster, settings: &str, ip: Ipv4Addr, free: i
     let lb = cluster.balancer("lb", settings);
     let origin = Origin::http_line("origin");
     let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
-    lb.wait_problem(&["port 443", "lb.https.mode = \"off\""]);
+    lb.wait_problem(&["port 443", "lb.acme.mode = \"off\""]);
     wait_held(&lb, 1);
     lb.wait_json("/v1/status", "the TLS check fails", |status| status["certificates"][0]["no_redirect"].is_string());
     let status = |host| http_get((ip, 80).into(), host, "/").map_or(0, |(status, _)| status);
@@ -774,7 +774,7 @@ fn certificates_are_issued_and_renewed_in_spite_of_faults() {
         [("PEBBLE_WFE_NONCEREJECT", "50"), ("PEBBLE_VA_NOSLEEP", "0"), ("PEBBLE_VA_SLEEPTIME", delay.as_str())];
     let (cluster, pebble) = cluster(&names, &faults);
     let faulty = Faulty::start(&pebble);
-    let settings = format!("[lb.https]\nmode = \"on\"\nauthority = \"https://{}/dir\"\n", faulty.address);
+    let settings = format!("[lb.acme]\nmode = \"on\"\nauthority = \"https://{}/dir\"\n", faulty.address);
     let lb = cluster.balancer("lb", &settings);
     let origin = Origin::http_line("origin");
     let domains = names.iter().map(|name| format!(",domain={name}")).collect::<String>();
@@ -836,7 +836,7 @@ fn private_cluster_contacts_nobody() {
     lab.filter("outside", &[format!("ip saddr {lb} counter")]);
     let IpAddr::V4(private) = lb else { panic!("{lb}") };
     write_hosts(&["shop.de"], &[private]);
-    lab.start_with("lb", "lb", "[lb.https]\nmode = \"auto\"\n", &[]);
+    lab.start_with("lb", "lb", "[lb.acme]\nmode = \"auto\"\n", &[]);
     lab.start_backend("web", &["web,domain=shop.de,domain=wiki.internal,domain=example.com"], &[]);
     let status = lab.node("lb").wait_json("/v1/status", "the name leads to a private address", |status| {
         let reason = status["certificates"][0]["missing_reason"].as_str();
@@ -899,7 +899,7 @@ fn nginx_answers_the_authority_and_serves_the_certificate() {
         commands.check.unwrap(),
         commands.reload.unwrap()
     );
-    let config = generate + &format!("[lb.https]\nauthority = {:?}\n", pebble.directory());
+    let config = generate + &format!("[lb.acme]\nauthority = {:?}\n", pebble.directory());
     lab.start_with("lb", "lb", &config, &[]);
     lab.start_backend("web", &["web,domain=shop.test"], &[]);
     wait_held(lab.node("lb"), 1);

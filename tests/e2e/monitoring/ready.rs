@@ -60,7 +60,7 @@ fn wait_log(node: &Node, text: &str) {
 #[test]
 fn readiness_of_each_balancer_follows_the_backends() {
     let site = ListCluster::new();
-    let (a, b) = (site.cluster.balancer("a", "[lb.https]\nmode = \"off\""), site.balancer("b", ""));
+    let (a, b) = (site.cluster.balancer("a", "[lb.acme]\nmode = \"off\""), site.balancer("b", ""));
     let reason = "it reaches no ready backend";
     for node in [&a, &b] {
         wait_readiness(node, "a", Some(reason));
@@ -87,7 +87,7 @@ fn balancer_is_not_ready_without_an_open_port() {
     let taken = TcpListener::bind((site.cluster.ip, site.listen)).unwrap();
     let app = format!("web:{},listen={}", site.origin.port(), site.listen);
     let (lb, _backend) =
-        (site.cluster.balancer("a", "[lb.https]\nmode = \"off\""), site.cluster.backend("web-1", &[&app]));
+        (site.cluster.balancer("a", "[lb.acme]\nmode = \"off\""), site.cluster.backend("web-1", &[&app]));
     wait_readiness(&lb, "a", Some("it has no open port"));
     drop(taken);
     let app = format!("api:{},listen={}", site.origin.port(), site.cluster.listen().port());

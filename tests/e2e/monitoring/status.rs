@@ -164,8 +164,8 @@ fn balancers_name_the_settings_in_which_they_differ() {
     const SECRET: &str = "not-for-others";
     let cluster = Cluster::new();
     let start = |name, settings: &str| cluster.start("lb", name, &format!("[lb]\n{settings}"), &[]);
-    let https = format!("[lb.https]\nauthority = 'https://127.0.0.1:1/?{SECRET}'\n");
-    let secrets = format!("{https}[lb.alerts]\nwebhook = 'http://127.0.0.1:1/{SECRET}'\n");
+    let acme = format!("[lb.acme]\nauthority = 'https://127.0.0.1:1/?{SECRET}'\n");
+    let secrets = format!("{acme}[lb.alerts]\nwebhook = 'http://127.0.0.1:1/{SECRET}'\n");
     let first = start("lb-1", &format!("hsts = '1m'\nallow = [{{ ports = [80, 443] }}]\nworkers = 1\n{secrets}"));
     let second = start("lb-2", "");
     let wait_keys = |node: &Node, keys: &[&str]| {
@@ -174,17 +174,17 @@ fn balancers_name_the_settings_in_which_they_differ() {
         });
     };
     for lb in [&first, &second] {
-        wait_keys(lb, &["lb.allow", "lb.hsts", "lb.https.authority", "lb.alerts.webhook"]);
+        wait_keys(lb, &["lb.allow", "lb.hsts", "lb.acme.authority", "lb.alerts.webhook"]);
         lb.wait_problem(&["lb.hsts (not set on lb-2; \"max-age=60\" on lb-1)", "`scrimp reload`"]);
         let (status, text) = ask(lb, "status");
         assert!(status == 3 && !text.contains(SECRET) && !lb.log().contains(SECRET), "{text}");
     }
 
-    // Spelling and order make no difference. A change of `[lb.https]` takes effect only after a restart.
+    // Spelling and order make no difference. A change of `[lb.acme]` takes effect only after a restart.
     let same = format!("hsts = 'max-age=60'\nallow = [{{ ports = [443, 80] }}]\nhold = '1s'\n{secrets}");
     fs::write(&second.config, format!("[lb]\n{same}")).unwrap();
     assert_eq!(ask(&second, "reload").0, 0);
-    wait_keys(&first, &["lb.https.authority"]);
+    wait_keys(&first, &["lb.acme.authority"]);
     drop(second);
     let second = start("lb-2", &same);
     wait_keys(&first, &[]);
@@ -253,12 +253,12 @@ fn balancer_with_another_authority_says_why_it_does_not_renew() {
     let pebble = Pebble::start(cluster.ip, &[]);
     write_hosts(&["shop.test"], &[cluster.ip]);
     cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
-    let lb = cluster.balancer("lb", &format!("[lb.https]\nmode = \"on\"\nauthority = {:?}\n", pebble.directory()));
+    let lb = cluster.balancer("lb", &format!("[lb.acme]\nmode = \"on\"\nauthority = {:?}\n", pebble.directory()));
     let origin = Origin::http_line("origin");
     let _backend = cluster.backend("a", &[&format!("web:{},domain=shop.test", origin.port())]);
     let is_issued = || ask(&lb, "status").1.contains(", renews ").then_some(());
     poll_slowly(Duration::from_secs(60), "a certificate", || lb.log(), is_issued);
     let [a, b, c, _] = cluster.ip.octets();
-    let second = cluster.start("lb", "lb-2", &format!("[lb]\nbind = \"{a}.{b}.{c}.255\"\nhttps.mode = \"on\"\n"), &[]);
-    wait_output(&second, "status", "not renewed: this balancer's CA (lb.https.authority) issues no certificates");
+    let second = cluster.start("lb", "lb-2", &format!("[lb]\nbind = \"{a}.{b}.{c}.255\"\nacme.mode = \"on\"\n"), &[]);
+    wait_output(&second, "status", "not renewed: this balancer's CA (lb.acme.authority) issues no certificates");
 }

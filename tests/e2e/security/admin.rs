@@ -188,7 +188,7 @@ fn refused_urls_are_shown_without_secrets() {
         format!("[cluster]\nseeds = [{0}]\n[admin]\nlisten = [{0}]", each(&|url| format!("'{url}',"))),
     ];
     let single =
-        |url| format!("[node]\nadvertise = '{url}'\nnotices-endpoint = '{url}'\n[lb.https]\nauthority = '{url}'");
+        |url| format!("[node]\nadvertise = '{url}'\nnotices-endpoint = '{url}'\n[lb.acme]\nauthority = '{url}'");
     configs.extend([urls[0], urls[1]].map(single));
     let mut commands: Vec<Vec<String>> = Vec::new();
     for (number, config) in configs.iter().enumerate() {

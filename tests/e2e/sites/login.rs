@@ -55,7 +55,7 @@ fn login_of_the_guide_works_in_chromium_at_both_balancers() {
         })
     });
     for host in ["lb-1", "lb-2"] {
-        lab.start_with(host, "lb", "[lb.https]\nmode = 'off'", &[]);
+        lab.start_with(host, "lb", "[lb.acme]\nmode = 'off'", &[]);
     }
     for (host, domain) in [("wiki", "wiki.example.com"), ("sso", "auth.example.com")] {
         let key = lab.cluster.invited_key(host, &[domain]);

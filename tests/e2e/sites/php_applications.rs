@@ -128,7 +128,7 @@ impl Site {
         let php = Running(php.spawn().unwrap());
         eventually("scrimp php listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
 
-        let balancer = cluster.balancer("lb", "[lb.https]\nmode = 'off'");
+        let balancer = cluster.balancer("lb", "[lb.acme]\nmode = 'off'");
         let backend = cluster.backend("web", &[&format!("{name}:{port},domain={name}.example.com")]);
         balancer.wait_ready_backends(name, 1);
         Self { name, _php: php, _nodes: [balancer, backend], cluster }

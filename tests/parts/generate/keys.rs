@@ -161,4 +161,7 @@ fn unknown_name_in_a_declaration_is_an_error() {
     let directory = tempfile::tempdir().unwrap();
     let error = Template::load(&careless("{# applies: http user #}", directory.path())).unwrap_err().to_string();
     assert!(error.contains("unknown name \"user\"") && error.contains("lists the names"), "{error}");
+
+    let error = Template::load(&careless("{# applies: http\n lb.https #}", directory.path())).unwrap_err().to_string();
+    assert!(error.contains("line 2") && error.contains("lb.acme"), "{error}");
 }

@@ -132,11 +132,11 @@ fn second_balancer_gets_the_settings_but_no_secret() {
         fs::write(&first, settings).unwrap();
         start_balancer(machines);
     };
-    let https = "[lb.https]\nauthority = \"https://10.0.0.1:1/acme\"\n";
-    restart(&mut machines, https);
+    let acme = "[lb.acme]\nauthority = \"https://10.0.0.1:1/acme\"\n";
+    restart(&mut machines, acme);
     // The invitation has the settings of the last reload.
     let alerts = "[lb.alerts]\nwebhook = \"http://10.0.0.1:1/my-topic\"\n";
-    fs::write(&first, format!("[lb]\n{ALLOW}\nhsts = \"1m\"\nworkers = 1\n{https}{alerts}")).unwrap();
+    fs::write(&first, format!("[lb]\n{ALLOW}\nhsts = \"1m\"\nworkers = 1\n{acme}{alerts}")).unwrap();
     machines.run(LB, "scrimp reload").unwrap();
     machines.start(LB_2, "scrimp demo-app --listen 0.0.0.0:8080 --name the-app");
     machines.start(LB_2, &format!("{} --lb --app web:8080,domain=example.com", invite(&machines, "--lb")));
@@ -157,12 +157,12 @@ fn second_balancer_gets_the_settings_but_no_secret() {
     machines.run(LB, "umask 077 && echo hmac-sha256:key:c2NyaW1w > /etc/scrimp/dns.token").unwrap();
     let dns = "[lb.dns]\nprovider = \"rfc2136\"\nnames = []\n";
     let local = "token = \"dns.token\"\nendpoint = \"10.0.0.1:1\"\n";
-    restart(&mut machines, &format!("[lb.https]\nauthority = \"zerossl\"\neab = \"/etc/scrimp/eab\"\n{dns}{local}"));
+    restart(&mut machines, &format!("[lb.acme]\nauthority = \"zerossl\"\neab = \"/etc/scrimp/eab\"\n{dns}{local}"));
     let line = invite(&machines, "--lb");
     refuse(&machines, WEB, &format!("{line} --lb --app web:auto -- true"), "the program needs a user of its own");
     refuse(&machines, WEB, &format!("{line} --lb"), "correct this, then start the services");
     let written = fs::read_to_string(third).unwrap();
-    for key in ["lb.https.eab", "lb.dns.token", "lb.dns.endpoint"] {
+    for key in ["lb.acme.eab", "lb.dns.token", "lb.dns.endpoint"] {
         assert!(written.contains(&format!("# Copy {key} from another balancer.")), "{written}");
     }
     assert!(written.contains(dns), "{written}");

@@ -135,7 +135,7 @@ impl World {
     fn start_balancer(&mut self, index: usize) {
         let mode = self.setup.balancers[index];
         let server = self.lab.inside(BALANCERS[index], || Server::start(mode));
-        let config = format!("[lb]\n{}[lb.https]\nmode = 'off'\n", server.settings());
+        let config = format!("[lb]\n{}[lb.acme]\nmode = 'off'\n", server.settings());
         self.lab.start_with(BALANCERS[index], "lb", &config, &[]);
         self.servers[index] = Some(server);
     }

@@ -53,7 +53,7 @@ fn acme_cluster() -> (Cluster, Pebble, String) {
     let pebble = Pebble::start(cluster.ip, &[]);
     write_hosts(&[HOST], &[cluster.ip]);
     cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
-    let settings = format!("[lb.https]\nmode = \"on\"\nauthority = {:?}\n", pebble.directory());
+    let settings = format!("[lb.acme]\nmode = \"on\"\nauthority = {:?}\n", pebble.directory());
     (cluster, pebble, settings)
 }
 

@@ -12,10 +12,10 @@ const FILE: &str = "/.well-known/pki-validation/file.txt";
 fn backend_answers_no_ca(mode: Mode) {
     write_hosts(&["shop.test"], &["127.0.0.1"]);
     let origin = Origin::named("backend");
-    let https = format!("[lb.https]\nmode = 'on'\nauthority = 'https://127.0.0.1:{}/directory'", free_port());
+    let acme = format!("[lb.acme]\nmode = 'on'\nauthority = 'https://127.0.0.1:{}/directory'", free_port());
     // Claim the exact paths too, because nginx prefers the location for an exact path to all others.
     let routes = format!("domains = ['shop.test', 'nowhere.test']\npath = ['/', '{TOKEN}', '{FILE}']");
-    let _site = Site::start(mode, &https, &app("web", "http", origin.port(), 80, &routes));
+    let _site = Site::start(mode, &acme, &app("web", "http", origin.port(), 80, &routes));
     let get = |host, path| http_get(([127, 0, 0, 1], 80).into(), host, path).unwrap_or_default();
     eventually("the backend is served", || get("shop.test", "/.well-known/security.txt").1.contains("backend"));
     let is_own = |path| get("shop.test", path).1.starts_with("token");

@@ -25,7 +25,7 @@ fn sites_share_no_limit(mode: Mode) {
         let rules = format!("{{ path = '/admin', users = {:?} }}, {{ path = '/api', rate = '1/m' }}", users.path());
         app("web", "http", origin.port(), 80, &format!("domains = {domains:?}\nrule = [{rules}]"))
     };
-    let site = Site::start(mode, "[lb.https]\nmode = 'off'", &web(&origins[0], &["own.example"]));
+    let site = Site::start(mode, "[lb.acme]\nmode = 'off'", &web(&origins[0], &["own.example"]));
     let invite = |name: &str, origin, domains| {
         let key = site.cluster.invited_key(name, domains);
         site.cluster.start("backend", name, &web(origin, domains), &["--key", &key])

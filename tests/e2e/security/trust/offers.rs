@@ -122,7 +122,7 @@ fn offer_that_fails_only_with_a_certificate_is_left_out() {
     let fails = format!("grep -q evil.test {0} && grep -q ssl_certificate {0}", target.display());
     let check = ["sh", "-c", &format!("! {{ {fails}; }} && {}", check.unwrap().join(" "))];
     let config = format!(
-        "[lb]\nmode = 'generate'\n[lb.https]\nmode = 'on'\nauthority = 'https://127.0.0.1:{}/directory'\n\
+        "[lb]\nmode = 'generate'\n[lb.acme]\nmode = 'on'\nauthority = 'https://127.0.0.1:{}/directory'\n\
          [lb.generate]\ntemplate = 'nginx'\ntarget = {target:?}\ncheck = {check:?}\nreload = {:?}\n",
         free_port(),
         reload.unwrap()

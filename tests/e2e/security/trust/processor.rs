@@ -14,7 +14,7 @@ const LENGTH: Duration = Duration::from_secs(40);
 /// Number of clients that send the worst paths.
 const ATTACKERS: usize = 32;
 /// The balancer's settings. No domain resolves to the balancer, so it never contacts this CA.
-const LB: &str = "allow = [{ ports = [80, {port}] }]\n[lb.https]\nmode = 'on'\nauthority = 'https://127.0.0.1:1/'\n";
+const LB: &str = "allow = [{ ports = [80, {port}] }]\n[lb.acme]\nmode = 'on'\nauthority = 'https://127.0.0.1:1/'\n";
 
 /// Returns rules that tell 484 kinds of requests apart.
 fn many_cases() -> String {

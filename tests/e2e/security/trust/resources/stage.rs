@@ -333,7 +333,7 @@ fn balancer_config(cluster: &Cluster, authority: &Authority, pebble: &Pebble) ->
 
     format!(
         "workers = 1\ntrusted-proxies = ['{PROXY}/32']\n{certificate}\
-         [lb.https]\nmode = 'on'\nauthority = '{acme}'\n\
+         [lb.acme]\nmode = 'on'\nauthority = '{acme}'\n\
          [lb.timeouts]\nfirst-byte = '5m'\nheader = '5m'\nbody-progress = '5m'\nresponse = '5m'\n\
          [lb.temporary-files]\ndirectory = {directory:?}\nmax-size = '8MiB'\n\
          [lb.limits]\nmemory = {BUDGET}\ncache = {CACHE}\nconnections = {CONNECTIONS}\nudp-flows = {CONNECTIONS}\n"

@@ -1,4 +1,4 @@
-//! Reads `[lb.https]`: the settings of automatic HTTPS with ACME.
+//! Reads `[lb.acme]`: the settings of automatic HTTPS with ACME.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use super::section::Section;
 use super::tree::Node;
 use super::{key, source, value};
 
-/// Reads `[lb.https]`. Returns `None` if automatic HTTPS is off. The file in `eab` is read only if `needs_files`.
+/// Reads `[lb.acme]`. Returns `None` if automatic HTTPS is off. The file in `eab` is read only if `needs_files`.
 pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Settings> {
     let modes = [("auto", Some(Mode::Auto)), ("on", Some(Mode::On)), ("off", None)];
     let mode = section.take("mode", |node| value::choice(node, &modes)).unwrap_or(Some(Mode::Auto));
@@ -26,7 +26,7 @@ pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Settin
     if needs_files && authority.needs_binding() && !section.was_given("eab") {
         let message = format!(
             "{authority} serves only its customers: write the key ID and the HMAC key that it gives you to a file of \
-             two lines, and set lb.https.eab to its path"
+             two lines, and set lb.acme.eab to its path"
         );
         section.add_error(section.position("authority"), message);
     }
