@@ -16,7 +16,6 @@ mod init;
 mod invite;
 mod join;
 mod keygen;
-mod migrate;
 mod password;
 mod render;
 mod run;
@@ -26,6 +25,7 @@ mod setup;
 mod site;
 pub mod table;
 mod top;
+mod translate;
 mod ui;
 
 use std::io::Write as _;
@@ -96,7 +96,7 @@ pub async fn run(command: Command) -> Result<(), ExitReason> {
         Command::Run(args) => run::run(&args).await,
         Command::Healthcheck(args) => ask::healthcheck(&args).await,
         Command::Render(args) => render::run(&args).await,
-        Command::Migrate(args) => migrate::run(&args),
+        Command::Translate(args) => translate::run(&args),
         Command::Seeds(args) => seeds::run(&args).await,
         Command::Keygen(args) => keygen::run(&args),
         Command::Password(args) => password::run(&args),

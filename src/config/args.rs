@@ -54,7 +54,7 @@ pub struct Cli {
 
 /// The headings of `--help` and their commands, in the order in which a new user needs them.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Get started", &["demo", "init", "invite", "join", "migrate"]),
+    ("Get started", &["demo", "init", "invite", "join", "translate"]),
     ("Look at the cluster", &["status", "apps", "members", "ui", "top", "explain", "errors", "events"]),
     ("Deploy and configure", &["deploy", "run", "add", "delete", "restart", "drain", "undrain", "check", "reload"]),
     ("Manage access", &["remove", "admit", "keygen", "password"]),
@@ -62,11 +62,15 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Other tools", &["php", "healthcheck", "alert", "seeds", "render", "addresses", "completions"]),
 ];
 
-/// Returns a tip for a command that scrimp lacks but similar tools have, such as `logs`. Without the tip, clap would
-/// suggest an unrelated command with a similar spelling.
+/// Returns a tip for a command that was renamed, or that scrimp lacks but similar tools have, such as `logs`. Without the
+/// tip, clap would suggest an unrelated command with a similar spelling.
 #[must_use]
 pub fn tip_for(command: &str) -> Option<&'static str> {
     Some(match command {
+        "migrate" => {
+            "`scrimp translate` reads the files of nginx, Caddy or scrimplb, and `scrimp deploy NAME DIR -- COMMAND` runs \
+             a database migration"
+        }
         "logs" | "log" => "run `journalctl -t PROGRAM` on its machine. For all machines, see guides/deploy.md",
         "rollback" => "deploy the old release again, with `scrimp deploy NAME DIR`",
         "exec" | "shell" | "console" => "run `scrimp run PROGRAM -- COMMAND`",
@@ -421,15 +425,15 @@ Examples:
     /// Translate the configuration of nginx, Caddy or scrimplb into one for scrimp
     #[command(after_help = "\
 Examples:
-  nginx -T | scrimp migrate - > config.toml
-  caddy adapt --config /etc/caddy/Caddyfile | scrimp migrate - > config.toml
-  scrimp migrate scrimp-backend.json applications/*.json > config.toml
+  nginx -T | scrimp translate - > config.toml
+  caddy adapt --config /etc/caddy/Caddyfile | scrimp translate - > config.toml
+  scrimp translate scrimp-backend.json applications/*.json > config.toml
 
 The comments in the result say what to run on which machine. What could not be taken over is listed
 on standard error, each with its file, its line and what to do. Nothing is changed.
 
 Exit status: 1 if a location with a backend is left out or nothing was found, otherwise 0.")]
-    Migrate(Migrate),
+    Translate(Translate),
     /// List the content of the seed stores
     Seeds(Seeds),
     /// Create a cluster key, and print it or write it to a new file
@@ -836,9 +840,9 @@ pub struct Render {
     pub common: Common,
 }
 
-/// Arguments of `migrate`.
+/// Arguments of `translate`.
 #[derive(Debug, Clone, Default, Args)]
-pub struct Migrate {
+pub struct Translate {
     /// The files; - for standard input
     #[arg(required = true, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub files: Vec<PathBuf>,
@@ -1205,7 +1209,7 @@ mod tests {
             "scrimp restart --deadline 2m",
             "scrimp restart --watch 30s",
             "scrimp render --from f",
-            "scrimp migrate -",
+            "scrimp translate -",
             "scrimp seeds --prune",
             "scrimp keygen",
             "scrimp keygen f",

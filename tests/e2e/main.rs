@@ -13,10 +13,10 @@ mod cli {
     mod demo;
     mod init;
     mod log;
-    mod migrate;
     mod pages;
     mod readme;
     mod status_page;
+    mod translate;
 }
 
 /// Membership, on one host and on several.
@@ -75,7 +75,7 @@ mod security {
     mod access;
     mod admin;
     mod login;
-    mod migrate;
+    mod translate;
     mod trust;
 }
 

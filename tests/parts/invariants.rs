@@ -120,7 +120,7 @@ fn crates_avoid_the_forbidden_imports() {
 #[test]
 fn modules_without_io_keep_their_promise() {
     let mut sources = sources();
-    sources.retain(|(file, code)| file.starts_with("model/") || file.starts_with("migrate/") || code.contains(NO_IO));
+    sources.retain(|(file, code)| file.starts_with("model/") || file.starts_with("translate/") || code.contains(NO_IO));
     assert!(sources.len() > 100, "only {} files promise to do no I/O", sources.len());
     assert_absent(&sources, IO_NAMES);
 }

@@ -29,7 +29,7 @@ pub const TARGETS: [(&str, Target); 16] = [
     ("gossip", gossip),
     ("hello", hello),
     ("invitation", gossip_testing::invite),
-    ("migrate", migrate),
+    ("translate", translate),
     ("proxy_protocol", scrimp_proxy::check_proxy_protocol),
     ("ready", ready),
     ("request", request::check),
@@ -70,11 +70,11 @@ fn hello(bytes: &[u8]) {
     let _ = scrimp_proxy::tls::testing::name_in_hello(bytes);
 }
 
-/// Fuzzes `scrimp migrate`, which translates another server's configuration. Its output must be valid TOML, whatever
+/// Fuzzes `scrimp translate`, which translates another server's configuration. Its output must be valid TOML, whatever
 /// names the input contains.
-fn migrate(bytes: &[u8]) {
+fn translate(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes).into_owned();
-    match scrimp_migrate::migrate(&[(Arc::from("input"), text)], &std::collections::BTreeMap::new()) {
+    match scrimp_translate::translate(&[(Arc::from("input"), text)], &std::collections::BTreeMap::new()) {
         Ok(plan) => {
             let config = plan.to_string();
             config.parse::<toml::Table>().unwrap_or_else(|error| panic!("{error}\n{config}"));

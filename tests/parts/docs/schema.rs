@@ -65,7 +65,7 @@ impl Schema {
         let text = fs::read_to_string(repository(&format!("deploy/schema/{name}.json"))).unwrap();
         let etc = tempfile::tempdir().unwrap();
         // This makes "web" a valid value of `users`.
-        fs::copy(repository("tests/fixtures/migrate/users"), etc.path().join("web")).unwrap();
+        fs::copy(repository("tests/fixtures/translate/users"), etc.path().join("web")).unwrap();
         Self { name, root: serde_json::from_str(&text).unwrap(), etc }
     }
 

@@ -1,4 +1,4 @@
-//! Request bodies behind nginx and HAProxy, and in `scrimp migrate`.
+//! Request bodies behind nginx and HAProxy, and in `scrimp translate`.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -71,13 +71,13 @@ fn haproxy_sends_websockets_to_h2c_applications_over_http1() {
 }
 
 #[test]
-fn migrate_keeps_request_buffering_off() {
+fn translate_keeps_request_buffering_off() {
     let cluster = Cluster::new();
     let file = cluster.path("nginx.conf");
     for (value, count) in [("off", 1), ("on", 0)] {
         let location = format!("location / {{ proxy_request_buffering {value}; proxy_pass http://10.0.0.2:8080; }}");
         std::fs::write(&file, format!("http {{ server {{ listen 80; server_name a.example; {location} }} }}")).unwrap();
-        let (_, text) = run(&["migrate", file.to_str().unwrap()]);
+        let (_, text) = run(&["translate", file.to_str().unwrap()]);
         assert_eq!(text.matches("buffer-requests = false").count(), count, "{text}");
     }
 }
