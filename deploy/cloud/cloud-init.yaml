@@ -6,7 +6,7 @@
 #   scrimp invite --reusable web --domain example.com --use db
 #
 # User data is a secret. Its key reads the site's variables, and must allow nothing else. Its invitation lets a machine join.
-# So only root and scrimp may reach the metadata service. `scrimp remove web` revokes the invitation, and removes its machines.
+# So only root and scrimp may reach the metadata service. `scrimp revoke web` revokes the invitation, and removes its machines.
 write_files:
   - path: /root/scrimp-invitation
     permissions: "0600"

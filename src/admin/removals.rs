@@ -1,4 +1,4 @@
-//! The handlers of `scrimp remove` and `scrimp admit`, which remove backends from the cluster and admit them.
+//! The handlers of `scrimp revoke` and `scrimp admit`, which remove backends from the cluster and admit them.
 
 use axum::body::Bytes;
 use axum::extract::{RawQuery, State};

@@ -46,7 +46,7 @@ const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The list of all paths, for the error about an unknown path or method.
 const PATHS: &str = "GET /, /healthz, /readyz, /metrics, /v1/status, /v1/members, /v1/apps, /v1/overview, /v1/events, \
                      /v1/errors, /v1/explain, /v1/routing, /v1/revision, /v1/invitations; POST /v1/reload, /v1/drain, \
-                     /v1/undrain, /v1/restart, /v1/deploy, /v1/invite, /v1/invitations/revoke, /v1/remove, /v1/admit, \
+                     /v1/undrain, /v1/restart, /v1/deploy, /v1/invite, /v1/invitations/revoke, /v1/revoke, /v1/admit, \
                      /v1/alerts/forget";
 
 /// The query parameters of all `POST` paths. A request with any other parameter is rejected: it may come from a newer
@@ -162,7 +162,7 @@ pub(super) fn router(shared: Shared) -> Router {
         .route("/v1/deploy", post(deploy))
         .route("/v1/invite", post(invitations::create))
         .route("/v1/invitations/revoke", post(invitations::revoke))
-        .route("/v1/remove", post(removals::remove))
+        .route("/v1/revoke", post(removals::remove))
         .route("/v1/admit", post(removals::admit))
         .route("/v1/alerts/forget", post(alerts::forget));
 

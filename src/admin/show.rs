@@ -338,7 +338,7 @@ impl<'a> Context<'a> {
             reason: Some(if is_running(node) {
                 "it runs, but this balancer has no offer of this application from it".to_owned()
             } else {
-                format!("this balancer has not heard from it: `scrimp remove --force {node}` removes the route")
+                format!("this balancer has not heard from it: `scrimp revoke --force {node}` removes the route")
             }),
             ..BackendView::default()
         };

@@ -1,4 +1,4 @@
-//! `scrimp status`, `members`, `apps`, `errors`, `reload`, `remove` and `healthcheck`: commands that call the admin API
+//! `scrimp status`, `members`, `apps`, `errors`, `reload`, `revoke` and `healthcheck`: commands that call the admin API
 //! of the running node.
 
 use std::time::SystemTime;
@@ -96,8 +96,8 @@ pub(super) async fn reload(args: &args::Client) -> Result<(), ExitReason> {
     if errors.is_empty() { Ok(()) } else { Err(anyhow::anyhow!(errors.join("\n")).into()) }
 }
 
-pub(super) async fn remove(args: &args::Remove) -> Result<(), ExitReason> {
-    let path = format!("/v1/remove?name={}&force={}", args.name, args.force);
+pub(super) async fn revoke(args: &args::Revoke) -> Result<(), ExitReason> {
+    let path = format!("/v1/revoke?name={}&force={}", args.name, args.force);
     print(&client(&args.client).await?.post(&path).await.map_err(anyhow::Error::new)?)
 }
 

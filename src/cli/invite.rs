@@ -63,7 +63,7 @@ async fn revoke(node: &Client, given: &str) -> Result<(), ExitReason> {
     let invitation = given.parse::<Invitation>();
     if let Ok(InvitationKind::Reusable { name, .. }) = invitation.as_ref().map(Invitation::kind) {
         return Err(anyhow!(
-            "this invitation is reusable: `scrimp remove {}` revokes it, and removes its machines",
+            "this invitation is reusable: `scrimp revoke {}` revokes it, and removes its machines",
             name.name
         )
         .into());
@@ -211,7 +211,7 @@ fn instructions(invitation: &Invitation, args: &args::Invite, permissions: Optio
         }
         InvitationKind::Reusable { seeds, .. } => format!(
             "Run this command as root on any number of machines, and add {apps}. Keep it secret: it works until you run \
-             `scrimp remove {id}`, which also removes its machines, or replace the cluster key.\n{HIDE}\nThe machines \
+             `scrimp revoke {id}`, which also removes its machines, or replace the cluster key.\n{HIDE}\nThe machines \
              look for balancers at {}.",
             seeds.join(", ")
         ),

@@ -1,6 +1,6 @@
 //! The subcommands of `scrimp` that do not run a node, such as `scrimp check` and `scrimp status`.
 //!
-//! Most commands have a module of their name. `ask` holds `status`, `members`, `apps`, `reload`, `remove` and
+//! Most commands have a module of their name. `ask` holds `status`, `members`, `apps`, `reload`, `revoke` and
 //! `healthcheck`. `site` holds `deploy`, `add` and `delete`. `setup` has the steps that `init` and `join` share.
 //! [`client`] calls the admin API, and [`table`] formats its responses. The flags are defined in `scrimp_config::args`.
 
@@ -103,7 +103,7 @@ pub async fn run(command: Command) -> Result<(), ExitReason> {
         Command::Init(args) => init::run(&args).await,
         Command::Invite(args) => invite::run(&args).await,
         Command::Join(args) => join::run(&args).await,
-        Command::Remove(args) => ask::remove(&args).await,
+        Command::Revoke(args) => ask::revoke(&args).await,
         Command::Admit(args) => ask::admit(&args).await,
         Command::Addresses => addresses().await,
         Command::Completions { shell } => completions(shell),

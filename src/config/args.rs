@@ -57,7 +57,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["demo", "init", "invite", "join", "translate"]),
     ("Look at the cluster", &["status", "apps", "members", "ui", "top", "explain", "errors", "events"]),
     ("Deploy and configure", &["deploy", "run", "add", "delete", "restart", "drain", "undrain", "check", "reload"]),
-    ("Manage access", &["remove", "admit", "keygen", "password"]),
+    ("Manage access", &["revoke", "admit", "keygen", "password"]),
     ("Run a node in the foreground", &["lb", "backend"]),
     ("Other tools", &["php", "healthcheck", "alert", "seeds", "render", "addresses", "completions"]),
 ];
@@ -71,6 +71,7 @@ pub fn tip_for(command: &str) -> Option<&'static str> {
             "`scrimp translate` reads the files of nginx, Caddy or scrimplb, and `scrimp deploy NAME DIR -- COMMAND` runs \
              a database migration"
         }
+        "remove" => "`scrimp revoke NAME` removes a machine, and `scrimp delete NAME` a site",
         "logs" | "log" => "run `journalctl -t PROGRAM` on its machine. For all machines, see guides/deploy.md",
         "rollback" => "deploy the old release again, with `scrimp deploy NAME DIR`",
         "exec" | "shell" | "console" => "run `scrimp run PROGRAM -- COMMAND`",
@@ -457,7 +458,7 @@ The line is NAME:BCRYPT-HASH, as from `htpasswd -B`. A password has 1 to 72 byte
     #[command(after_help = "\
 Run it on a balancer. The invitation works once and for an hour. A restart of the balancer revokes
 it, and so does adding or removing a cluster key. A reusable invitation works at every balancer,
-until `scrimp remove NAME`. If no balancer runs, it is made from the key file.
+until `scrimp revoke NAME`. If no balancer runs, it is made from the key file.
 
 Examples:
   scrimp invite --domain example.com
@@ -488,20 +489,20 @@ A balancer gets the settings in which all balancers must agree, but no secret am
 SPEC is described in `scrimp backend --help`.
 The balancers must accept UDP and TCP port 7377. A backend needs no open port.")]
     Join(Join),
-    /// Remove a backend from the cluster permanently, or revoke a reusable invitation
+    /// Revoke a backend's key or a reusable invitation, which removes its machines permanently
     #[command(after_help = "\
 Run it on a balancer. All balancers close their connections to the backend, and reject its key from
 now on. They also revoke all unused one-time invitations, including renewals. The machine can join
 again with a new invitation from `scrimp invite`.
 
 Examples:
-  scrimp remove web-3              the backend with this name
-  scrimp remove workers            the reusable invitation with this name, and all its machines
-  scrimp remove web-4 --force      a machine that has been off for more than an hour
+  scrimp revoke web-3              the backend with this name
+  scrimp revoke workers            the reusable invitation with this name, and all its machines
+  scrimp revoke web-4 --force      a machine that has been off for more than an hour
 
 Exit status: 0 if all running balancers have confirmed the removal, 1 if not. A node that has the
 cluster key cannot be removed: the command then prints how to replace the key.")]
-    Remove(Remove),
+    Revoke(Revoke),
     /// Use the invited backends although the list of removals is lost
     #[command(after_help = "\
 Run it on a balancer whose status asks for it. Each backend that you have removed would get requests
@@ -784,9 +785,9 @@ pub struct Admit {
     pub client: Client,
 }
 
-/// Arguments of `remove`.
+/// Arguments of `revoke`.
 #[derive(Debug, Clone, Args)]
-pub struct Remove {
+pub struct Revoke {
     /// The name of a backend, as in `scrimp members`, or of a reusable invitation
     #[arg(value_name = "NAME", value_hint = ValueHint::Other)]
     pub name: NodeName,
@@ -883,7 +884,7 @@ pub struct Invite {
     /// Allow the machine to connect to this internal application; without --domain, it may offer none; repeatable
     #[arg(long = "use", value_name = "APP", value_hint = ValueHint::Other)]
     pub uses: Vec<String>,
-    /// Print an invitation for any number of backends, which works until `scrimp remove NAME`; needs --domain, --offer or --use
+    /// Print an invitation for any number of backends, which works until `scrimp revoke NAME`; needs --domain, --offer or --use
     #[arg(long, value_name = "NAME", requires = "rights", conflicts_with = "valid_for", value_hint = ValueHint::Other)]
     pub reusable: Option<NodeName>,
     /// Print an invitation that gives only this backend a new key; --domain, --offer and --use add to its permissions

@@ -1,4 +1,4 @@
-//! Reports which backends nginx or HAProxy may reach directly, without scrimp's tunnel. `scrimp remove` waits until the
+//! Reports which backends nginx or HAProxy may reach directly, without scrimp's tunnel. `scrimp revoke` waits until the
 //! removed backend is no longer among them.
 
 use std::sync::Arc;

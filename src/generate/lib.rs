@@ -27,7 +27,7 @@
 //! - Files that the configuration refers to: `certificate.rs` (configured certificates), `managed.rs` (certificates
 //!   from ACME) and `passwords.rs` (password files for nginx).
 //! - Specific to one program: `nginx.rs`, `include.rs` and `haproxy.rs`. `program.rs` runs their commands.
-//! - `direct.rs` reports to `scrimp remove` which backends are still in use.
+//! - `direct.rs` reports to `scrimp revoke` which backends are still in use.
 //! - `dry_run.rs` tells a deploy whether its applications are served, or would be.
 //! - `ready_path.rs` responds to the requests for the ready path that nginx or HAProxy passes on.
 

@@ -71,7 +71,7 @@ pub enum InvitationKind {
         cluster: ClusterName,
         /// The seed URLs at which the machine finds the balancers. They are not validated yet.
         seeds: Vec<String>,
-        /// The name of the invitation, for `scrimp remove`.
+        /// The name of the invitation, for `scrimp revoke`.
         name: IssuedName,
         /// The permissions of the machines that use the invitation.
         permissions: Permissions,

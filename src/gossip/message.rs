@@ -137,7 +137,7 @@ pub(crate) enum Message<'a> {
 /// Why a balancer does not accept the key of a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// The backend was removed with `scrimp remove`.
+    /// The backend was removed with `scrimp revoke`.
     Removed,
     /// The cluster key from which the backend's key is derived was deleted.
     KeyDeleted,

@@ -18,7 +18,7 @@ pub enum Topic {
     State = 0,
     /// The certificates from ACME.
     Certificates = 1,
-    /// The list of backends that were removed with `scrimp remove`.
+    /// The list of backends that were removed with `scrimp revoke`.
     Removals = 2,
     /// The routes that a balancer knows.
     Routes = 3,

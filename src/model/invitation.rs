@@ -254,7 +254,7 @@ pub enum Terms {
     Renewal(Duration, NodeName, Option<Permissions>),
     /// Like `Renewal`, but adds these permissions to those that the backend already has.
     Extension(Duration, NodeName, Permissions),
-    /// Any number of machines can become backends, until the invitation's name is removed with `scrimp remove`.
+    /// Any number of machines can become backends, until the invitation's name is removed with `scrimp revoke`.
     Reusable(NodeName, Permissions),
 }
 

@@ -38,7 +38,7 @@ pub struct Pass {
 /// How a node got its pass (credential).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
-    /// The node has the cluster key and has issued its own credential. `scrimp remove` cannot revoke such a credential.
+    /// The node has the cluster key and has issued its own credential. `scrimp revoke` cannot revoke such a credential.
     ClusterKey,
     /// The node has joined with an invitation for one machine.
     Invitation,
@@ -55,7 +55,7 @@ pub struct IssuedName {
     /// The id of the cluster key in whose revocation list this name is looked up. Unused for a node that has the
     /// cluster key, whose credential cannot be revoked.
     pub key: KeyId,
-    /// How often `scrimp remove` had revoked this name under the cluster key `key` before it was issued. A higher count
+    /// How often `scrimp revoke` had revoked this name under the cluster key `key` before it was issued. A higher count
     /// in [`Removals`] means that it has been revoked since.
     pub generation: u32,
 }
@@ -191,10 +191,10 @@ impl Credentials {
     }
 }
 
-/// How often each node or invitation name was revoked with `scrimp remove`, under one cluster key.
+/// How often each node or invitation name was revoked with `scrimp revoke`, under one cluster key.
 pub type Generations = BTreeMap<NodeName, u32>;
 
-/// The revocation list: how often each name was removed with `scrimp remove`. This count is the name's generation. A
+/// The revocation list: how often each name was removed with `scrimp revoke`. This count is the name's generation. A
 /// credential that was issued with a lower generation is invalid.
 ///
 /// Each cluster key has its own list, which is discarded with that key, like the credentials issued under it. An

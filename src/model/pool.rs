@@ -214,7 +214,7 @@ pub struct PoolInputs {
     pub secure_hosts: SecureHosts,
     /// The applications from service discovery, whose backends run no scrimp.
     pub listed: Arc<Vec<ListedApp>>,
-    /// The nodes that `scrimp remove` has removed since the pools were last computed.
+    /// The nodes that `scrimp revoke` has removed since the pools were last computed.
     pub removed: BTreeSet<NodeName>,
     /// What other balancers and the seed stores know about the election of each database's primary machine.
     pub votes: Votes,

@@ -3,7 +3,7 @@
 //! - [`exchange()`] replicates the documents of one topic between the running balancers. The gossip carries the bytes.
 //! - [`exchange_states`] uses that exchange for the state of each balancer.
 //! - [`store`] keeps a document in the state directory and in the seed stores, for the time when no balancer runs.
-//! - [`removals`] exchanges and stores the list of removed backends, and handles `scrimp remove`.
+//! - [`removals`] exchanges and stores the list of removed backends, and handles `scrimp revoke`.
 //! - [`routes`] exchanges and stores the known routes.
 
 mod exchange;

@@ -1,7 +1,7 @@
 //! Keeps a balancer's list of removed backends ([`Removals`]), and takes these backends out of its pools.
 //!
 //! ```text
-//!  scrimp remove (command) ──┐                       ┌──► gossip and tunnel refuse the pass; pools cut its connections
+//!  scrimp revoke (command) ──┐                       ┌──► gossip and tunnel refuse the pass; pools cut its connections
 //!  other balancers (peers) ──┼──merge──► Removals ───┼──► state directory, seed stores (stores)
 //!  seed stores (stores) ─────┘                       └──► other balancers (peers)
 //! ```
@@ -164,11 +164,11 @@ pub struct Inputs {
 
 /// The handles through which the rest of a balancer changes and enforces the list of removed backends.
 pub struct Handles {
-    /// The channel for the requests of `scrimp remove` and `scrimp admit`.
+    /// The channel for the requests of `scrimp revoke` and `scrimp admit`.
     pub requests: mpsc::Sender<RemovalRequest>,
     /// Keeps removed backends out of the pools.
     pub trust: Trust,
-    /// Records the names of new reusable invitations, so that `scrimp remove` accepts them without `--force`.
+    /// Records the names of new reusable invitations, so that `scrimp revoke` accepts them without `--force`.
     pub invitations: SeenInvitations,
     /// Tells whether this balancer has stopped sending requests to removed backends. The caller must give it the
     /// [`Senders`] (the components that send requests to backends) once they run. Until then, the balancer confirms no
@@ -300,7 +300,7 @@ fn dropped_passes<'a>(last: &'a Roster, next: &Roster) -> Vec<&'a Pass> {
     missing.filter(|member| !is_replaced(member)).filter_map(|member| member.pass.as_deref()).collect()
 }
 
-/// Whether `scrimp remove` can revoke this pass. It cannot for a node that has the cluster key.
+/// Whether `scrimp revoke` can revoke this pass. It cannot for a node that has the cluster key.
 fn is_removable(pass: &Pass) -> bool {
     pass.origin != Origin::ClusterKey
 }

@@ -75,7 +75,7 @@ pub enum BackendAction {
 /// A command that changes the list of removed backends.
 #[derive(Debug)]
 pub enum RemovalAction {
-    /// `POST /v1/remove`: revoke the credentials of all backends that have the given name, or revoke the reusable
+    /// `POST /v1/revoke`: revoke the credentials of all backends that have the given name, or revoke the reusable
     /// invitation with that name.
     Remove {
         /// The node name of the backends to remove, or the name of the reusable invitation to revoke.

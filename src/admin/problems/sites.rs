@@ -182,7 +182,7 @@ impl Site<'_> {
     }
 
     /// Returns one of this site's machines on which scrimp does not run. Only for such a machine may a hint suggest
-    /// `scrimp remove`, which would take all other sites of a running machine offline.
+    /// `scrimp revoke`, which would take all other sites of a running machine offline.
     fn absent_node(&self, roster: &Roster) -> Option<&NodeName> {
         let runs_on = |member: &Member, node| member.name.as_ref() == Some(node) && member.is_running();
         self.route.nodes.iter().find(|node| !roster.members.iter().any(|member| runs_on(member, *node)))
@@ -191,7 +191,7 @@ impl Site<'_> {
     fn long_maintenance(&self, roster: &Roster) -> Problem {
         let remedy = match (self.absent_node(roster), self.route.nodes.first()) {
             (Some(node), _) => {
-                format!("run `scrimp undrain` on {node}, or `scrimp remove --force` if that is gone for good")
+                format!("run `scrimp undrain` on {node}, or `scrimp revoke --force` if that is gone for good")
             }
             (None, Some(node)) => format!("run `scrimp undrain` on {node}"),
             (None, None) => "run `scrimp undrain` on its machine".to_owned(),
@@ -204,7 +204,7 @@ impl Site<'_> {
         let is_offered = self.route.ends_at.is_none();
         match (self.absent_node(roster), self.route.nodes.first()) {
             (Some(node), _) if !is_offered => {
-                format!("start it on {node}, or run `scrimp remove --force {node}` if that is gone for good")
+                format!("start it on {node}, or run `scrimp revoke --force {node}` if that is gone for good")
             }
             (None, Some(node)) if !is_offered => {
                 format!("{node} runs, but no longer offers it: check the configuration and the containers there")

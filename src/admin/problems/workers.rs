@@ -53,7 +53,7 @@ fn missing(name: &ProgramName, node: &NodeName, member: Option<&Member>, known: 
     };
 
     let remedy =
-        "start scrimp there, or deploy to a machine with the same permissions. `scrimp remove` forgets a machine";
+        "start scrimp there, or deploy to a machine with the same permissions. `scrimp revoke` forgets a machine";
     Problem::new(format_args!("{name} of {node}"), format!("no machine runs the worker {name}: {node} {cause}"))
         .with_remedy(remedy)
         .owned_by(known.key(name, node).into())

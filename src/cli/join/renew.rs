@@ -78,7 +78,7 @@ fn write_key(path: &Path, new: &Credentials) -> Result<(), ExitReason> {
     let done = if is_same { "the key is unchanged in" } else { "wrote the new key to" };
     print(&format!("{done} {}. {}", path.display(), super::describe(&new.pass)))?;
     print(&format!(
-        "A renewal revokes no key. After a leak, run `scrimp remove {}` on a balancer first.",
+        "A renewal revokes no key. After a leak, run `scrimp revoke {}` on a balancer first.",
         new.pass.node.name
     ))
 }

@@ -209,7 +209,7 @@ impl Core {
                      invitation within a day"
                 );
                 Problem::new("key", text).with_remedy(
-                    "join with another invitation. If this one has leaked, revoke it with `scrimp remove` on a balancer",
+                    "join with another invitation. If this one has leaked, revoke it with `scrimp revoke` on a balancer",
                 )
             }
         });
@@ -250,7 +250,7 @@ fn clone_problem(runs: &[&Peer]) -> Option<Problem> {
     let name = &runs.first()?.trust.pass.as_ref()?.node.name;
     let text = format!("two machines use the key of {name}, at {one} and at {other}");
     Some(Problem::new(name, text).with_remedy(format!(
-        "give a copy its own key with `scrimp invite`, or after a theft run `scrimp remove {name}`"
+        "give a copy its own key with `scrimp invite`, or after a theft run `scrimp revoke {name}`"
     )))
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A stolen reusable invitation gives any number of keys. Each key takes an entry in foca's member list, which stays
 //! for a day after its backend has gone. Without a limit, the thief could fill that list, and keep all other machines
-//! from joining, even after `scrimp remove`. This module does no I/O.
+//! from joining, even after `scrimp revoke`. This module does no I/O.
 
 use std::collections::{HashMap, HashSet};
 

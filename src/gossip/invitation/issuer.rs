@@ -1,6 +1,6 @@
 //! A balancer's decisions about invitations: which requests are valid, and which name and key a machine gets.
 //!
-//! One-time invitations are kept only in memory, so a restart revokes them. So does `scrimp remove`, and adding or
+//! One-time invitations are kept only in memory, so a restart revokes them. So does `scrimp revoke`, and adding or
 //! removing a cluster key. For the most recent ones that are no longer valid, the balancer remembers why. A request
 //! without the secret of a known invitation gets no response. This module does no I/O.
 
@@ -484,7 +484,7 @@ impl Issuer {
         let mut pass = proved.issue_pass(id, name, permissions, removals);
 
         // If the backend originally joined with a reusable invitation, keep that in its new credential, so that `scrimp
-        // remove` with the name of that invitation still expels it.
+        // revoke` with the name of that invitation still expels it.
         if let (Origin::Reusable(invitation), Origin::Invitation) = (&old.origin, &proved.origin)
             && is_valid
             && self.proves_old_key(request, old)
@@ -512,7 +512,7 @@ impl Issuer {
     }
 
     /// Returns whether a node name belongs to a member, even one that is down, or to a machine that is about to join.
-    /// The name of a reusable invitation is taken too. Otherwise `scrimp remove NAME` would revoke that invitation
+    /// The name of a reusable invitation is taken too. Otherwise `scrimp revoke NAME` would revoke that invitation
     /// along with the machine of the same name.
     fn is_taken(&self, name: &NodeName, origin: &Origin, roster: &Roster, removals: &Removals) -> bool {
         let names_invitation =

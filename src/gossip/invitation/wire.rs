@@ -193,12 +193,12 @@ impl Refusal {
                 "run `scrimp invite --lb` to invite a balancer".into(),
             ),
             Self::Removed(name) => (
-                format!("the reusable invitation {name} was revoked by `scrimp remove {name}`"),
+                format!("the reusable invitation {name} was revoked by `scrimp revoke {name}`"),
                 "make a new one with `scrimp invite --reusable` on a running balancer, or with another name".into(),
             ),
             Self::NameTaken(name) => (
                 format!("a member has the name {name}, and the machine's key does not prove that it is this member"),
-                format!("if the machine is {name}, run `scrimp remove {name}` on a balancer, and try again"),
+                format!("if the machine is {name}, run `scrimp revoke {name}` on a balancer, and try again"),
             ),
             Self::TryLater => (
                 "the balancer has just started and waits for its seeds, or admits too many machines".into(),
@@ -219,7 +219,7 @@ impl Refusal {
             Self::Used(by, role, name) => {
                 let undo = match role {
                     Role::Balancer => "replace the cluster key, as `scrimp keygen --help` says".to_owned(),
-                    Role::Backend => format!("run `scrimp remove {name}` on a balancer"),
+                    Role::Backend => format!("run `scrimp revoke {name}` on a balancer"),
                 };
                 (
                     format!("it was used before, by {by}, which got the key of the {} {name}", role.as_str()),
@@ -230,7 +230,7 @@ impl Refusal {
             Self::Expired(minutes) => (format!("it has expired {minutes} min ago"), INVITE_AGAIN.into()),
             Self::Newer => (format!("its response is {NEWER}"), format!("upgrade this machine, and {INVITE_AGAIN}")),
             Self::Revoked => (
-                "it was revoked by `scrimp invite --revoke`, by `scrimp remove`, or by a change of the cluster keys"
+                "it was revoked by `scrimp invite --revoke`, by `scrimp revoke`, or by a change of the cluster keys"
                     .into(),
                 INVITE_AGAIN.into(),
             ),

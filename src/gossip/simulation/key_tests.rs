@@ -398,7 +398,7 @@ fn epoch_of_a_thief_locks_no_balancer_out() {
     }
 }
 
-/// An attacker who impersonates a balancer must not keep the real one out of the roster for good: `scrimp remove` waits
+/// An attacker who impersonates a balancer must not keep the real one out of the roster for good: `scrimp revoke` waits
 /// for confirmation only from the balancers in the roster.
 #[test]
 fn thief_at_the_address_of_a_balancer_hides_it_only_until_its_key_is_deleted() {

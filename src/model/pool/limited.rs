@@ -19,7 +19,7 @@ use crate::name::Port;
 
 const INVITE: &str = "change the application's domains, or run `scrimp invite --domain DOMAIN --renew NAME`";
 const INVITE_TO_OFFER: &str =
-    "if you know that machine, run `scrimp invite --offer APP --renew NAME`. Otherwise run `scrimp remove NAME`";
+    "if you know that machine, run `scrimp invite --offer APP --renew NAME`. Otherwise run `scrimp revoke NAME`";
 const LIST_PORT: &str = "add a rule with this port and the application's domains to lb.allow of the balancers";
 const OTHER_PORT: &str = "run the application at another port";
 

@@ -61,7 +61,7 @@ impl Balancer {
         let output = startup.start_output(output, https.as_ref(), observers.serving)?;
         startup.record_events();
 
-        // 5. Handle `scrimp invite`, `remove` and `drain`. The last two must know which backends and clients the output
+        // 5. Handle `scrimp invite`, `revoke` and `drain`. The last two must know which backends and clients the output
         //    still serves.
         startup.serve_membership_commands(removals.invitations, removals.requests);
         startup.confirm_removals(&removals.effect, &routing);
@@ -158,7 +158,7 @@ impl Startup {
         }
     }
 
-    /// Connects `scrimp invite` and `scrimp remove` to the tasks that carry them out.
+    /// Connects `scrimp invite` and `scrimp revoke` to the tasks that carry them out.
     fn serve_membership_commands(
         &mut self,
         seen_invitations: removals::SeenInvitations,
@@ -194,7 +194,7 @@ impl Startup {
         leave
     }
 
-    /// Tells the handler of `scrimp remove` which backends the proxy, nginx or HAProxy may still send requests to. It
+    /// Tells the handler of `scrimp revoke` which backends the proxy, nginx or HAProxy may still send requests to. It
     /// confirms a removal only when the removed backend is not among them.
     fn confirm_removals(&self, effect: &removals::Effect, routing: &Routing) {
         let generate = self.sources.generate.clone().zip(routing.count_old_workers.clone());

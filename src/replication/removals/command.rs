@@ -1,4 +1,4 @@
-//! Handles `scrimp admit` and `scrimp remove`.
+//! Handles `scrimp admit` and `scrimp revoke`.
 //!
 //! A removal raises the generation of a name, which revokes the passes issued for it so far. The command then waits
 //! until the removal is stored, and confirmed by the other balancers.
@@ -23,14 +23,14 @@ use super::stores::Stores;
 use super::{Inputs, Ledger, is_removable};
 use crate::store::StoreState;
 
-/// Capacity of the queue of `scrimp remove` and `scrimp admit` requests.
+/// Capacity of the queue of `scrimp revoke` and `scrimp admit` requests.
 const REQUESTS_MAX: usize = 4;
 
-/// How long `scrimp remove` waits for the seed stores to save a backend's removal, and for the other balancers to
+/// How long `scrimp revoke` waits for the seed stores to save a backend's removal, and for the other balancers to
 /// confirm it.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often `scrimp remove` checks whether all balancers have confirmed a backend's removal.
+/// How often `scrimp revoke` checks whether all balancers have confirmed a backend's removal.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(50);
 
 const REPLACE_THE_KEY: &str = "\
@@ -55,7 +55,7 @@ pub struct SeenInvitations(watch::Sender<BTreeSet<NodeName>>);
 
 impl SeenInvitations {
     /// Maximum number of reusable invitations whose names are remembered. To revoke one that is not remembered, `scrimp
-    /// remove` needs `--force`.
+    /// revoke` needs `--force`.
     const NAMES_MAX: usize = 256;
 
     /// Remembers the name of a reusable invitation, unless 256 names are already remembered.
@@ -74,7 +74,7 @@ impl SeenInvitations {
     }
 }
 
-/// Starts to handle the requests of `scrimp remove` and `scrimp admit`, and returns the channel for them.
+/// Starts to handle the requests of `scrimp revoke` and `scrimp admit`, and returns the channel for them.
 pub(super) fn serve(
     tasks: &mut JoinSet<()>,
     inputs: &Inputs,
@@ -91,7 +91,7 @@ pub(super) fn serve(
     let remover = Arc::new(Remover { ledger, peers, stores, roster, balancers, invitations });
     tasks.spawn(async move {
         while let Some(RemovalRequest { action, reply }) = received.recv().await {
-            // Handle each request in its own task, so that one `scrimp remove` is not blocked while another waits for
+            // Handle each request in its own task, so that one `scrimp revoke` is not blocked while another waits for
             // the other balancers to confirm.
             let remover = Arc::clone(&remover);
             tokio::spawn(async move {
@@ -125,7 +125,7 @@ impl Remover {
             return if exceptions.is_empty() {
                 Ok(text.to_owned())
             } else {
-                Err(format!("{text}: use `scrimp remove`"))
+                Err(format!("{text}: use `scrimp revoke`"))
             };
         }
 
@@ -160,7 +160,7 @@ impl Remover {
         if reply.errors.is_empty() { Ok(reply.lines.join("\n")) } else { reply.finish() }
     }
 
-    /// Handles `scrimp remove`. An error means that nothing was removed, or that the removal is incomplete.
+    /// Handles `scrimp revoke`. An error means that nothing was removed, or that the removal is incomplete.
     async fn remove(&self, name: &NodeName, is_forced: bool) -> Result<String, String> {
         let unknown =
             "nothing was removed, because this balancer has not loaded the list of removals. See `scrimp status`";
@@ -239,7 +239,7 @@ fn absent(others: &[OtherBalancer], roster: &Roster) -> BTreeMap<String, String>
     last_runs.filter_map(|run| Some((run.name.to_string(), reason(run)?.to_owned()))).collect()
 }
 
-/// Prepares `scrimp remove`. Returns the entries to add to the list of removed backends, which revoke `name` under each
+/// Prepares `scrimp revoke`. Returns the entries to add to the list of removed backends, which revoke `name` under each
 /// of the cluster `keys`, and the first lines of the command's output. An error says why nothing can be removed.
 fn plan(
     name: &NodeName,
@@ -298,7 +298,7 @@ fn plan(
     Ok((removal, Reply { lines: describe(name, &revoked), errors }))
 }
 
-/// Returns the names with which `scrimp remove` revokes a credential: that of its node, and that of the reusable
+/// Returns the names with which `scrimp revoke` revokes a credential: that of its node, and that of the reusable
 /// invitation it came from.
 fn names_of(pass: &Pass) -> impl Iterator<Item = &IssuedName> {
     is_removable(pass).then_some(&pass.node).into_iter().chain(invitation_of(pass))
@@ -324,7 +324,7 @@ fn describe(name: &NodeName, revoked: &[&Pass]) -> Vec<String> {
     let still_valid = invitations.into_iter().map(|invitation| {
         format!(
             "It joined with the reusable invitation {invitation}, which is still in its user data and lets it join again. \
-             `scrimp remove {invitation}` revokes that invitation, and removes all machines that used it."
+             `scrimp revoke {invitation}` revokes that invitation, and removes all machines that used it."
         )
     });
     [first, INVITATIONS_REVOKED.to_owned()].into_iter().chain(still_valid).collect()

@@ -268,7 +268,7 @@ fn outdated(roster: &Roster) -> Option<Problem> {
     }
 
     let text = "this balancer may use a backend that was removed while it was down";
-    let remedy = "make another balancer or a seed store reachable, or repeat here each `scrimp remove` of that time";
+    let remedy = "make another balancer or a seed store reachable, or repeat here each `scrimp revoke` of that time";
     Some(Problem::new("this balancer", text).with_remedy(remedy))
 }
 

@@ -156,7 +156,7 @@ fn removal_of_either_end_cuts_its_connections() {
         let (_, stream) = greet(trio.port).unwrap();
         thread::scope(|scope| {
             let began = Instant::now();
-            scope.spawn(|| trio.lb.expect(&format!("remove {name}"), 0, &[]));
+            scope.spawn(|| trio.lb.expect(&format!("revoke {name}"), 0, &[]));
             assert_reset(&stream);
             promise::time(&format!("the cut after the removal of {name}"), began.elapsed(), Duration::from_secs(1));
         });

@@ -181,8 +181,8 @@ fn offline_line_waits_for_a_balancer_and_ends_with_its_removal() {
         &arguments(&offline(&support::node::write_key(cluster.directory.path(), "foreign"))),
         "key was replaced",
     );
-    succeed(&lb, "remove fleet");
-    late.is_refused(&arguments(&line), "was revoked by `scrimp remove fleet`");
+    succeed(&lb, "revoke fleet");
+    late.is_refused(&arguments(&line), "was revoked by `scrimp revoke fleet`");
     // The seed store has recorded the removal, so a new offline invitation gets the next generation and is accepted.
     let _backend = late.start(&arguments(&offline(&cluster.key)));
     late.wait_log("This machine is the backend web,");
@@ -213,10 +213,10 @@ fn backends_and_reusable_line_outlive_all_balancers() {
     let start = |id| machine(&cluster, id).start(&format!("{line} --name {id} {}", app(&origin, id, listen)));
     let [_kept, removed] = ["kept", "removed"].map(start);
     ["kept", "removed"].into_iter().for_each(|domain| wait_served(&old, domain));
-    // `scrimp remove` succeeds with a warning while a slow bucket still lacks the removal. Repeat it until the warning
+    // `scrimp revoke` succeeds with a warning while a slow bucket still lacks the removal. Repeat it until the warning
     // is gone.
     let is_stored = || {
-        Some(command(&old[1].0, "remove removed --force"))
+        Some(command(&old[1].0, "revoke removed --force"))
             .filter(|(is_done, text)| *is_done && !text.contains("Warning:"))
     };
     eventually_within(2 * PATIENCE, "the bucket has the removal", || old[1].0.log(), is_stored);

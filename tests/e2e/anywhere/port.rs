@@ -104,7 +104,7 @@ fn removed_key_gets_no_tunnel() {
         })
     };
     assert_eq!(dial(&bad), Ok(()));
-    lb.expect("remove bad --force", 0, &[]);
+    lb.expect("revoke bad --force", 0, &[]);
     assert_eq!([dial(&bad), dial(&good)], [Err(Some(Refusal::Removed)), Ok(())]);
 }
 

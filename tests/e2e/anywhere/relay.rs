@@ -301,7 +301,7 @@ fn removal_cuts_the_connections_of_nginx() {
     lb.wait_ready_via("web", 1, Via::Tunnel);
     wait_body(listen, "web");
     let mut websocket = open_websocket(listen);
-    lb.expect("remove bad", 0, &[]);
+    lb.expect("revoke bad", 0, &[]);
     let end = websocket.stream.read(&mut [0]).map_err(|error| error.kind());
     assert!(matches!(end, Ok(0) | Err(io::ErrorKind::ConnectionReset)), "{end:?}");
 }

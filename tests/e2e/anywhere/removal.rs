@@ -1,4 +1,4 @@
-//! `scrimp remove` excludes a backend immediately and permanently. A new cluster key revokes the old certificates.
+//! `scrimp revoke` excludes a backend immediately and permanently. A new cluster key revokes the old certificates.
 
 use std::fs;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -95,7 +95,7 @@ fn remove_under_load(settings: &str) {
     traffic.wait_for(200);
     let start = Instant::now();
     balancers[0].expect(
-        "remove bad",
+        "revoke bad",
         0,
         &["removed bad", "renewals are revoked", "confirmed it: lb-2", "After a break-in"],
     );
@@ -126,7 +126,7 @@ fn removal_under_load_loses_no_request_in_the_tunnel() {
 
 /// Opens a TCP connection and an endless download through a balancer, calls `between`, and removes their backend.
 fn check_connections_are_cut(settings: &str, between: impl FnOnce(&Node, &mut Node)) {
-    check_cut_by(settings, between, |_, lb| lb.expect("remove bad", 0, &[]));
+    check_cut_by(settings, between, |_, lb| lb.expect("revoke bad", 0, &[]));
 }
 
 fn check_cut_by(settings: &str, between: impl FnOnce(&Node, &mut Node), expel: impl FnOnce(&Cluster, &Node)) {
@@ -198,7 +198,7 @@ fn balancer_that_was_down_learns_the_removal_from_another_before_it_serves() {
     let (mut first, mut second, site) = (start(1), start(2), GoodAndBad::start(&cluster));
     [&first, &second].into_iter().for_each(|lb| lb.wait_ready_backends("web", 2));
     second.kill();
-    first.expect("remove bad", 1, &["These balancers are down: lb-2"]);
+    first.expect("revoke bad", 1, &["These balancers are down: lb-2"]);
     second = start(2);
     site.check_only_good(&cluster, 2, &second);
 
@@ -231,7 +231,7 @@ fn balancer_that_may_have_missed_a_removal_says_so_until_it_reads_another() {
     let has_saved = || members().contains(&gossip[0]) && members().contains("backend");
     eventually("lb-2 has saved its state", || has_saved() && state_file(&cluster, 2).exists());
     second.kill();
-    first.expect("remove bad", 1, &["These balancers are down: lb-2", "uses the backend again"]);
+    first.expect("revoke bad", 1, &["These balancers are down: lb-2", "uses the backend again"]);
     first.kill();
     second = start(2);
     second.wait_problem(&["may use a backend that was removed"]);
@@ -281,7 +281,7 @@ fn deleting_its_key_ends_the_problem_of_a_silent_balancer() {
 fn store_keeps_removals_for_a_new_balancer_and_takes_no_forged_one() {
     let cluster = Cluster::new();
     let mut first = balancer(&cluster, 1, "", &[]);
-    first.expect("remove bad --force", 0, &["removed bad"]);
+    first.expect("revoke bad --force", 0, &["removed bad"]);
     let object = cluster.path("seeds/clusters/default/removals/lb-1.json");
     first.kill();
     fs::write(object.with_file_name("forged.json"), fs::read_to_string(&object).unwrap().replace("bad", "good"))
@@ -302,12 +302,12 @@ fn state_directory_keeps_removals_while_the_key_file_is_wrong() {
     let gossip = format!("127.0.0.1:{}", free_port());
     cluster.seed.clone_from(&gossip);
     let mut lb = balancer(&cluster, 1, "", &["--bind", &gossip]);
-    lb.expect("remove bad --force", 0, &[]);
+    lb.expect("revoke bad --force", 0, &[]);
     lb.kill();
     let (site, key) = (GoodAndBad::start(&cluster), fs::read_to_string(&cluster.key).unwrap());
     write_key(cluster.directory.path(), "cluster.key");
     let lb = balancer(&cluster, 1, "", &["--bind", &gossip]);
-    lb.expect("remove other --force", 0, &[]);
+    lb.expect("revoke other --force", 0, &[]);
     set_keys(&cluster, &lb, &key);
     site.check_only_good(&cluster, 1, &lb);
 }
@@ -318,11 +318,11 @@ fn remove_refuses_unknown_names_and_holders_of_the_cluster_key() {
     let lb = cluster.balancer("lb", "");
     let holder = cluster.backend("holder", &[&web(origin.port(), cluster.listen())]);
     lb.wait_ready_backends("web", 1);
-    lb.expect("remove nobody", 1, &["has not seen nobody", "--force"]);
+    lb.expect("revoke nobody", 1, &["has not seen nobody", "--force"]);
     for name in ["lb", "holder", "holder --force"] {
-        lb.expect(&format!("remove {name}"), 1, &["has the cluster key", "--renew", "revokes"]);
+        lb.expect(&format!("revoke {name}"), 1, &["has the cluster key", "--renew", "revokes"]);
     }
-    holder.expect("remove lb", 1, &["on a balancer"]);
+    holder.expect("revoke lb", 1, &["on a balancer"]);
     assert!(!lb.log().contains("is removed"), "{}", lb.log());
 }
 
@@ -332,7 +332,7 @@ fn remove_fails_if_nothing_keeps_the_removal() {
     let gossip = format!("127.0.0.1:{}", free_port());
     cluster.env = vec![("STATE_DIRECTORY".to_owned(), "/dev/null/state".to_owned())];
     let lb = balancer(&cluster, 1, "", &["--bind", &gossip, "--seed", &gossip]);
-    lb.expect("remove bad --force", 1, &["No store has the removal", "/dev/null/state"]);
+    lb.expect("revoke bad --force", 1, &["No store has the removal", "/dev/null/state"]);
     lb.wait_problem(&["cannot keep the list of removed backends"]);
 }
 
@@ -349,15 +349,15 @@ fn removal_of_a_reusable_line_hits_all_its_machines() {
     };
     let _machines = ["a", "b", "c"].map(|name| start(name, 0));
     lb.wait_ready_backends("web", 3);
-    lb.expect("remove a", 0, &["still in its user data", "`scrimp remove fleet`"]);
+    lb.expect("revoke a", 0, &["still in its user data", "`scrimp revoke fleet`"]);
     lb.wait_ready_backends("web", 2);
-    lb.expect("remove fleet", 0, &["reusable invitation fleet", "b, c"]);
+    lb.expect("revoke fleet", 0, &["reusable invitation fleet", "b, c"]);
     lb.wait_ready_backends("web", 0);
     let _from_a_new_line = start("d", 1);
     lb.wait_ready_backends("web", 1);
     // A reusable invitation that no machine has used can be removed without `--force`.
     lb.expect("invite --reusable unused --domain example.com", 0, &[]);
-    lb.expect("remove unused", 0, &[]);
+    lb.expect("revoke unused", 0, &[]);
 }
 
 /// Starts a backend for `gone.example` with `key`, drains it and stops it. The `balancers` then keep its route in
@@ -390,7 +390,7 @@ fn routes_of_a_removed_backend_end_on_a_balancer_that_was_stopped() {
 
     second.end();
     first.wait_alive(&["lb-1"]);
-    first.expect("remove bad", 0, &[]);
+    first.expect("revoke bad", 0, &[]);
     eventually("the route ends", || !has_saved_route(&cluster, &first));
 
     // The seed store still has the route from the second balancer. A restart of the first must not bring it back.
@@ -415,7 +415,7 @@ fn routes_of_a_machine_end_with_its_reusable_invitation() {
     lb.end();
     lb = balancer(&cluster, 1, "", &[]);
     assert!(has_saved_route(&cluster, &lb));
-    lb.expect("remove fleet --force", 0, &[]);
+    lb.expect("revoke fleet --force", 0, &[]);
     eventually("the route ends", || !has_saved_route(&cluster, &lb));
 }
 
@@ -573,7 +573,7 @@ fn open_get_of_a_removed_backend_is_retried_and_a_post_is_not() {
     });
     let _other = site.backend("b", other.port());
     site.lb.wait_ready_backends("web", 2);
-    site.lb.expect("remove a", 0, &[]);
+    site.lb.expect("revoke a", 0, &[]);
     assert_eq!(open.map(|mut wire| wire.response().status()), [200, 502]);
 }
 
@@ -584,7 +584,7 @@ fn unreadable_removals_keep_the_backend_out() {
     let start = || balancer(&cluster, 1, "", &["--bind", &bind]);
     let (mut lb, site) = (start(), GoodAndBad::start(&cluster));
     lb.wait_ready_backends("web", 2);
-    lb.expect("remove bad", 0, &[]);
+    lb.expect("revoke bad", 0, &[]);
     let copies = [state_file(&cluster, 1), cluster.path("seeds/clusters/default/removals/lb-1.json")];
     let newer = saved(&cluster, 1).replace("\"version\":2", "\"version\":3");
     let spoil = |copies: &[std::path::PathBuf]| copies.iter().for_each(|copy| fs::write(copy, &newer).unwrap());

@@ -38,9 +38,9 @@ fn late_balancer_learns_a_dead_site_and_one_command_ends_it() {
     site.lb.wait_alive(&["lb", "other"]);
     let (late, status) = join_late(&site, "late", &site.lb.gossip_address().to_string());
     assert_eq!(status, 503);
-    late.wait_problem(&["shop.example", "has no ready backend", "scrimp remove --force web-1"]);
+    late.wait_problem(&["shop.example", "has no ready backend", "scrimp revoke --force web-1"]);
     late.expect("apps", 0, &["shop.example", "web-1"]);
-    late.expect("remove --force web-1", 0, &[]);
+    late.expect("revoke --force web-1", 0, &[]);
     late.wait_json("/v1/apps", "the route has ended", |apps| !apps.to_string().contains("shop.example"));
 }
 

@@ -258,7 +258,7 @@ fn deleted_site_is_no_outage_on_any_balancer() {
     for balancer in [&lb, &returned] {
         balancer.wait_problem(&["lost.test does not respond", "web runs, but no longer offers it"]);
         let problems = balancer.problems();
-        assert!(["shop", "docs", "remove --force"].iter().all(|word| !problems.contains(word)), "{problems}");
+        assert!(["shop", "docs", "revoke --force"].iter().all(|word| !problems.contains(word)), "{problems}");
     }
     let alerts = wait_for_alert(&webhook, "lost.test");
     assert!(!alerts.contains("shop") && !alerts.contains("docs"), "{alerts}");

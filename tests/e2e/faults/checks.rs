@@ -271,7 +271,7 @@ pub(super) fn check_traffic(world: &World, exchanges: &[Exchange], began: Instan
 }
 
 /// Whether the balancer had served the application before this exchange. Lost state is no excuse, because the store and
-/// the other balancers know the route. Only `scrimp remove` deletes a route, and an unknown host has none.
+/// the other balancers know the route. Only `scrimp revoke` deletes a route, and an unknown host has none.
 fn was_known(world: &World, exchange: &Exchange, all: &[Exchange]) -> bool {
     let amnesias = world.machine(exchange.balancer).amnesias.lock().unwrap();
     let amnesia = amnesias.iter().copied().filter(|at| *at <= exchange.ended).max();

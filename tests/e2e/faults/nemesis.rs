@@ -238,7 +238,7 @@ fn perform(world: &World, machine: &Machine, work: Work) -> Result<(), String> {
         }
         Work::Removal => {
             attempt(world, || world.command(machine, "drain --deadline 10s"))?;
-            insist(world, || world.command(world.machine(Host::Lb2), &format!("remove --force {}", machine.name())))?;
+            insist(world, || world.command(world.machine(Host::Lb2), &format!("revoke --force {}", machine.name())))?;
             let _power = machine.power.lock().unwrap();
             kill(world, machine, |name| name == "scrimp");
             machine.removals.fetch_add(1, Ordering::Relaxed);
@@ -337,7 +337,7 @@ pub(super) fn sabotage(world: &World) {
     for machine in [firewall, home] {
         eventually("the route is known", || lb2.node().problems().contains(&format!("--force {}", machine.name())));
         // Delete the routes without the knowledge of the checks, which must then report the 404s.
-        let _ = world.command(lb2, &format!("remove --force {}", machine.name()));
+        let _ = world.command(lb2, &format!("revoke --force {}", machine.name()));
     }
     // The other balancer keeps the routes for a minute, and may share them again.
     let problems = || lb2.node().problems();

@@ -63,7 +63,7 @@ fn adding_or_removing_a_key_revokes_invitations() {
         ("reload", old.to_owned(), true),
         ("add", format!("{old}\n{new}"), false),
         ("promote", format!("{new}\n{old}"), true),
-        ("remove", new.to_owned(), false),
+        ("revoke", new.to_owned(), false),
         ("replace", old.to_owned(), false),
     ] {
         let invitation = invite(&lb);

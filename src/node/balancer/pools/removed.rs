@@ -1,4 +1,4 @@
-//! Tracks which nodes `scrimp remove` has removed, so that their routes end and do not come back.
+//! Tracks which nodes `scrimp revoke` has removed, so that their routes end and do not come back.
 //!
 //! Routes list the names of their nodes, and can outlive these nodes by a week. The list of removed backends is not
 //! enough to match them: it has only the name of a removed reusable invitation, and it also has the names of machines

@@ -1,4 +1,4 @@
-//! The open connections of a backend during `scrimp join --renew`, and after a later `scrimp remove`.
+//! The open connections of a backend during `scrimp join --renew`, and after a later `scrimp revoke`.
 
 use std::io::{ErrorKind, Read as _};
 use std::net::{SocketAddr, TcpStream};
@@ -110,7 +110,7 @@ impl Pair {
         });
         assert_eq!(open.iter().map(echoes).collect::<Vec<_>>(), [true; 9]);
 
-        self.lb.expect("remove renewed", 0, &[]);
+        self.lb.expect("revoke renewed", 0, &[]);
         open.iter().for_each(assert_closed);
     }
 }
@@ -159,6 +159,6 @@ fn fewer_permissions_or_a_new_cluster_key_drain_the_backend() {
     check_drain("--domain www.example");
 
     assert!(own_sessions.iter().all(echoes));
-    pair.lb.expect("remove renewed", 0, &[]);
+    pair.lb.expect("revoke renewed", 0, &[]);
     own_sessions.iter().for_each(assert_closed);
 }

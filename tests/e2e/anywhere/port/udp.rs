@@ -223,7 +223,7 @@ fn removal_ends_the_flows_of_a_backend() {
     let sender = ask(&client, "before").1;
     let _good = good.offer(&cluster, "good", listen);
     lb.wait_ready_backends("echo", 2);
-    lb.expect("remove bad", 0, &[]);
+    lb.expect("revoke bad", 0, &[]);
     eventually("the backend closes the socket of the flow", || UdpSocket::bind(sender).is_ok());
     assert_eq!(ask(&client, "after").0, "good");
 }

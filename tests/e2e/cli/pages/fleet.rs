@@ -92,7 +92,7 @@ fn script_deploys_to_two_backends_and_to_a_replacement() {
     run(
         &lab,
         LB,
-        "wait_for 'grep \"no machine runs the worker mail: web-1 is down\" /tmp/alerts'; scrimp remove web-1",
+        "wait_for 'grep \"no machine runs the worker mail: web-1 is down\" /tmp/alerts'; scrimp revoke web-1",
     );
     run(&lab, "laptop", IS_PROTECTED);
     assert_eq!(run(&lab, LB, "grep -iv resolved /tmp/alerts").lines().count(), 1);

@@ -34,7 +34,7 @@ fn two_versions_share_a_cluster() {
         lab.copy(machine, &lab.release(), "/root/old");
         lab.copy(machine, &new, "/root/new");
     }
-    lab.run(LB, "scrimp remove web-2");
+    lab.run(LB, "scrimp revoke web-2");
     run(&lab, "laptop", &format!("{VISIT}; wait_for visit; repeat visit"));
     let serials = run(&lab, "laptop", SERIALS);
     let programs = || lab.run(WEB, "pgrep -o gunicorn; pgrep -u shop -of jobs.sh");

@@ -108,7 +108,7 @@ fn offer_that_nginx_rejects_is_left_out() {
     // The routes of the attacking backend stay in the pools while it is down.
     evil.kill();
     lb.wait_problem(&["c0il is down, so "]);
-    lb.expect("remove blog", 0, &[]);
+    lb.expect("revoke blog", 0, &[]);
     wait_status(at, &shop, 200);
 }
 

@@ -156,7 +156,7 @@ const PROMISES: &[(&str, &[&str])] = &[
         "connect to another internal application, or offer one without `--offer`",
         &["balancer_refuses_a_connection_without_the_right", "only_invited_machines_offer_and_use"],
     ),
-    ("keep an internal connection after `scrimp remove`", &["removal_of_either_end_cuts_its_connections"]),
+    ("keep an internal connection after `scrimp revoke`", &["removal_of_either_end_cuts_its_connections"]),
     (
         "get requests for other domains, impersonate a balancer or another backend, or invite a machine",
         &[
@@ -182,7 +182,7 @@ const PROMISES: &[(&str, &[&str])] = &[
         &["bad_dns_provider_is_named_and_changes_nothing", "domain_of_a_backend_gets_no_record"],
     ),
     (
-        "get another request or rejoin with its key or an earlier one-time invitation, after `scrimp remove NAME` has exited with status 0",
+        "get another request or rejoin with its key or an earlier one-time invitation, after `scrimp revoke NAME` has exited with status 0",
         &[
             "removal_under_load_loses_no_request_on_direct_paths",
             "removed_key_gets_no_tunnel",

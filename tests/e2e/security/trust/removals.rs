@@ -1,4 +1,4 @@
-//! `scrimp remove` exits with status 0 only if the backend gets no more requests.
+//! `scrimp revoke` exits with status 0 only if the backend gets no more requests.
 
 use std::fs;
 use std::io::Write as _;
@@ -52,13 +52,13 @@ fn remove_fails_while_nginx_keeps_the_old_file() {
     let typo = site.nginx.directory.path().join("conf.d/typo.conf");
     fs::write(&typo, "sevrer {}").unwrap();
     std::thread::scope(|scope| {
-        scope.spawn(|| site.generator.expect("remove bad", 1, &["requests from this balancer", "sevrer"]));
-        site.proxy.expect("remove bad --force", 1, &["requests from lb-1", "sevrer"]);
+        scope.spawn(|| site.generator.expect("revoke bad", 1, &["requests from this balancer", "sevrer"]));
+        site.proxy.expect("revoke bad --force", 1, &["requests from lb-1", "sevrer"]);
     });
     assert!(site.reaches_bad());
     fs::remove_file(typo).unwrap();
     site.generator.expect("reload", 0, &[]);
-    site.proxy.expect("remove bad", 0, &["confirmed it: lb-1"]);
+    site.proxy.expect("revoke bad", 0, &["confirmed it: lb-1"]);
     assert!(!site.reaches_bad());
 }
 
@@ -70,12 +70,12 @@ fn remove_waits_for_the_old_workers_of_nginx() {
     download.write_all(b"GET /endless HTTP/1.1\r\nHost: example.com\r\n\r\n").unwrap();
     read_head(&mut download).unwrap();
     std::thread::scope(|scope| {
-        let remove = scope.spawn(|| site.generator.expect("remove bad", 0, &[]));
+        let revoke = scope.spawn(|| site.generator.expect("revoke bad", 0, &[]));
         eventually("new requests do not reach the backend", || !site.reaches_bad());
         site.proxy.wait_alive(&["lb-1", "lb-2"]);
         // Wait for several of the checks for old workers, which repeat every 50 ms.
         std::thread::sleep(std::time::Duration::from_millis(500));
-        assert!(!remove.is_finished());
+        assert!(!revoke.is_finished());
         drop(download);
     });
 }
@@ -84,10 +84,10 @@ fn remove_waits_for_the_old_workers_of_nginx() {
 #[ignore = "needs nginx"]
 fn remove_fails_while_nginx_runs_without_scrimp() {
     let mut site = MixedBalancers::start();
-    site.proxy.expect("remove other --force", 0, &["confirmed it: lb-1"]);
+    site.proxy.expect("revoke other --force", 0, &["confirmed it: lb-1"]);
     site.generator.end();
     site.proxy.wait_alive(&["bad", "lb-2"]);
-    site.proxy.expect("remove bad", 1, &["requests from lb-1", "nginx or HAProxy still serves"]);
+    site.proxy.expect("revoke bad", 1, &["requests from lb-1", "nginx or HAProxy still serves"]);
     assert!(site.reaches_bad());
 }
 
@@ -96,7 +96,7 @@ fn removals_of_a_stolen_balancer_end_with_its_key() {
     let (cluster, origin) = (Cluster::new(), Origin::named("web"));
     let mut thief = cluster.balancer("thief", "");
     thief.wait_ready();
-    thief.expect("remove n0 --force", 0, &[]);
+    thief.expect("revoke n0 --force", 0, &[]);
     thief.kill();
     // Forge a list that blocks further removals in two ways: with the maximum number of names, and with the maximum
     // generation for one name.
@@ -112,12 +112,12 @@ fn removals_of_a_stolen_balancer_end_with_its_key() {
 
     fs::write(&cluster.key, support::keygen()).unwrap();
     lb.expect("reload", 0, &[]);
-    let remove = || Some(lb.command("remove web-2 --force")).filter(|(status, _)| *status == 0);
-    eventually_within(PATIENCE, "a removal works", || lb.command("remove web-2 --force").1, remove);
+    let revoke = || Some(lb.command("revoke web-2 --force")).filter(|(status, _)| *status == 0);
+    eventually_within(PATIENCE, "a removal works", || lb.command("revoke web-2 --force").1, revoke);
     let app = format!("web:{},listen={}", origin.port(), cluster.listen().port());
     let _backend = cluster.invited_backend("n0", &[], &[&app]);
     lb.wait_ready_backends("web", 1);
-    lb.expect("remove n0", 0, &["removed n0"]);
+    lb.expect("revoke n0", 0, &["removed n0"]);
     lb.wait_ready_backends("web", 0);
     assert!(problems.contains("is full") && !lb.problems().contains("is full"), "{problems}");
 }
@@ -128,10 +128,10 @@ fn remove_fails_while_a_balancer_is_silent_but_not_after_it_has_left() {
     let [first, mut second] = ["lb-1", "lb-2"].map(|name| cluster.balancer(name, ""));
     first.wait_alive(&["lb-1", "lb-2"]);
     second.signal(Signal::STOP);
-    first.expect("remove bad --force", 1, &["requests from lb-2", "does not respond"]);
+    first.expect("revoke bad --force", 1, &["requests from lb-2", "does not respond"]);
     second.signal(Signal::CONT);
     first.wait_alive(&["lb-1", "lb-2"]);
     second.end();
     first.wait_json("/v1/members", "lb-2 has left", |members| members.to_string().contains("\"left\""));
-    first.expect("remove bad", 0, &[]);
+    first.expect("revoke bad", 0, &[]);
 }

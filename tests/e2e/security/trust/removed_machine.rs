@@ -1,4 +1,4 @@
-//! After `scrimp remove`, nothing that a machine ever held brings it back: no key, no invitation and no cached page.
+//! After `scrimp revoke`, nothing that a machine ever held brings it back: no key, no invitation and no cached page.
 //!
 //! A history is a list of [`Step`]s in the life of one machine, in a cluster with two balancers. It ends with the
 //! removal. The machine then tries each invitation with each of its keys, and each key at each balancer.
@@ -88,7 +88,7 @@ enum Step {
 struct History {
     joins_with: Kind,
     steps: Vec<Step>,
-    /// The index of the balancer at which `scrimp remove` runs.
+    /// The index of the balancer at which `scrimp revoke` runs.
     removed_at: usize,
     /// Whether the other balancer is stopped during the removal.
     is_other_stopped: bool,
@@ -198,11 +198,11 @@ impl World {
         http_get(self.listen[at], DOMAIN, path).map(|(_, body)| body).unwrap_or_default()
     }
 
-    /// Runs `scrimp remove` until it exits with status 0. It fails while the balancer still expects a confirmation from
+    /// Runs `scrimp revoke` until it exits with status 0. It fails while the balancer still expects a confirmation from
     /// a process that has just exited.
     fn remove(&self, at: usize, name: &str) {
         let lb = &self.balancers[at];
-        let attempt = || (lb.command(&format!("remove --force {name}")).0 == 0).then_some(());
+        let attempt = || (lb.command(&format!("revoke --force {name}")).0 == 0).then_some(());
         poll_slowly(2 * PATIENCE, "the removal is confirmed", || lb.log(), attempt);
     }
 
@@ -214,7 +214,7 @@ impl World {
             machine.take(*step, self);
         }
 
-        // Follow the advice of `scrimp remove`, and remove the machine's reusable invitation too.
+        // Follow the advice of `scrimp revoke`, and remove the machine's reusable invitation too.
         let other = 1 - history.removed_at;
         if history.is_other_stopped {
             self.balancers[other].end();

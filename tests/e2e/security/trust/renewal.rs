@@ -137,7 +137,7 @@ fn used_line_names_the_machine_that_got_the_key() {
     let site = start(&["shop.example"]);
     let line = invite(&site, "");
     assert!(steal(&site, &line, &site.cluster.invited("x0", &[])));
-    let (text, expected) = (renew(&site, &line, 1), ["used before, by 127.0.0.1", "backend x0", "`scrimp remove x0`"]);
+    let (text, expected) = (renew(&site, &line, 1), ["used before, by 127.0.0.1", "backend x0", "`scrimp revoke x0`"]);
     assert!(expected.iter().all(|part| text.contains(part)), "{text}");
     site.lb.wait_problem(&expected);
 }
@@ -171,5 +171,5 @@ fn renewal_with_the_same_rights_says_that_it_ends_no_leak() {
     let site = start(&[]);
     renew(&site, &invite(&site, "--renew web"), 0);
     let said = renew(&site, &invite(&site, "--renew web"), 0);
-    assert!(said.contains("the key is unchanged") && said.contains("scrimp remove web"), "{said}");
+    assert!(said.contains("the key is unchanged") && said.contains("scrimp revoke web"), "{said}");
 }

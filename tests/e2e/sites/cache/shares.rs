@@ -86,7 +86,7 @@ fn removal_purges_the_pages_of_a_backend_that_has_left() {
     let site = Site::new("");
     let _good = leave_page_of_intruder(&site);
 
-    site.lb.expect("remove --force bad", 0, &[]);
+    site.lb.expect("revoke --force bad", 0, &[]);
     assert_eq!(get(&site, "shop", "/login").status(), 503);
     assert_eq!(get(&site, "shop", "/").status(), 200, "the pages of other keys stay");
 }
