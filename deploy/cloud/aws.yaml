@@ -325,7 +325,7 @@ Resources:
                 sync -f .; touch .complete; touch -d @0 . # a release that never passes is deleted first
             fi
             variables=$(get "$name.env")
-            printf '%s\n#\n' "$variables" | scrimp deploy shop "$release" --variables - "$@" 9>&-
+            printf '%s\n#\n' "$variables" | scrimp deploy shop "$release" --set-environment - "$@" 9>&-
             touch "$release"; ls -dt /srv/shop/releases/* | tail -n +6 | xargs -d '\n' rm -rf
             END
             chmod +x /usr/local/bin/deploy-shop

@@ -56,7 +56,7 @@ pub(super) async fn deploy(args: &args::Deploy) -> Result<(), ExitReason> {
     }
 
     let (directory, mut site) = release::read(&name, &args.directory).map_err(invalid)?;
-    let given = args.variables.as_deref().map(release::read_variables).transpose().map_err(invalid)?;
+    let given = args.set_environment.as_deref().map(release::read_variables).transpose().map_err(invalid)?;
 
     let files = SiteFiles::lock(&name)?;
 

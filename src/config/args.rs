@@ -81,6 +81,12 @@ pub fn tip_for(command: &str) -> Option<&'static str> {
     })
 }
 
+/// Returns a tip for a flag that was renamed.
+#[must_use]
+pub fn tip_for_flag(flag: &str) -> Option<&'static str> {
+    (flag == "--variables").then_some("use `scrimp deploy --set-environment`")
+}
+
 /// Returns the layout of `scrimp --help`. clap has only one heading for commands, so this renders each group
 /// separately.
 fn help_template() -> String {
@@ -380,7 +386,7 @@ Exit status: 0 if each new program serves and has passed its trial, 1 if not, 2 
     #[command(after_help = "\
 Examples:
   scrimp deploy shop /srv/shop/v2
-  scrimp deploy shop /srv/shop/v2 --variables - --watch 30s -- ./manage.py migrate < shop.env
+  scrimp deploy shop /srv/shop/v2 --set-environment - --watch 30s -- ./manage.py migrate < shop.env
   scrimp deploy shop /srv/shop/v1                 a rollback
 
 DIR/scrimp.toml has the site's [[program]], [[app]] and [[use]]. Each release needs a directory of
@@ -654,9 +660,9 @@ pub struct Deploy {
     /// The directory of the release, with the file scrimp.toml
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
     pub directory: PathBuf,
-    /// Replace the site's variables by these NAME=value lines; - is standard input
+    /// Store these NAME=value lines as the site's environment file; - is standard input
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
-    pub variables: Option<PathBuf>,
+    pub set_environment: Option<PathBuf>,
     /// Watch the responses of each new program with port auto for this long, and roll back if a page is broken
     #[arg(long, value_name = "DURATION", value_parser = watch_duration)]
     pub watch: Option<Duration>,
@@ -664,7 +670,7 @@ pub struct Deploy {
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
     pub deadline: Duration,
     /// Deploy nothing: only check that no other user than root can change DIR, which need not exist yet
-    #[arg(long, conflicts_with_all = ["variables", "watch", "deadline", "command"])]
+    #[arg(long, conflicts_with_all = ["set_environment", "watch", "deadline", "command"])]
     pub check_directory: bool,
     /// A migration: it runs before the restarts, with the settings of the new release's first program
     #[arg(last = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]

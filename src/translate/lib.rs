@@ -114,7 +114,9 @@ fn read_json(files: &[Input], file_source: &dyn FileSource, plan: &mut Plan) -> 
         [caddy] if caddy.get("apps").is_some() => caddy::read(caddy, file_source, plan),
         all if all.iter().all(scrimplb::is_known) => scrimplb::read(all, plan)?,
         _ => {
-            return Err(TranslateError::Unknown("this JSON is neither scrimplb's configuration nor from `caddy adapt`"));
+            return Err(TranslateError::Unknown(
+                "this JSON is neither scrimplb's configuration nor from `caddy adapt`",
+            ));
         }
     }
     Ok(())

@@ -56,30 +56,30 @@ pub(super) fn flush(directory: &Path) -> io::Result<()> {
     Ok(rustix::fs::syncfs(File::open(directory)?)?)
 }
 
-/// Reads the file of `--variables`, or standard input for `-`. No error shows the content.
+/// Reads the file of `--set-environment`, or standard input for `-`. No error shows the content.
 pub(super) fn read_variables(path: &Path) -> anyhow::Result<String> {
-    let failed = || format!("--variables: cannot read {}", path.display());
+    let failed = || format!("--set-environment: cannot read {}", path.display());
     let is_input = path == Path::new("-");
 
     // Check the path for each type of file. Otherwise another user could put a named pipe there, and write the
     // variables into it.
     let is_callers_own = is_input || is_descriptor(path) || path == Path::new("/dev/null");
     if !is_callers_own {
-        check_protected(path).context("--variables")?;
+        check_protected(path).context("--set-environment")?;
     }
 
     let source: Box<dyn Read> =
         if is_input { Box::new(io::stdin()) } else { Box::new(File::open(path).with_context(failed)?) };
     let text = io::read_to_string(source.take(VARIABLES_BYTES_MAX + 1)).with_context(failed)?;
-    ensure!(text.len() as u64 <= VARIABLES_BYTES_MAX, "--variables: they take more than 128 KiB");
+    ensure!(text.len() as u64 <= VARIABLES_BYTES_MAX, "--set-environment: they take more than 128 KiB");
 
     // Reject empty standard input: it probably means that the previous command in a pipeline has failed.
     ensure!(
         !is_input || !text.trim().is_empty(),
-        "--variables: the input is empty. To delete all variables, use /dev/null"
+        "--set-environment: the input is empty. To delete all variables, use /dev/null"
     );
     parse_variables(&text).map_err(|line| {
-        anyhow!("--variables, line {line}: expected NAME=value, with any quotes closed on the same line")
+        anyhow!("--set-environment, line {line}: expected NAME=value, with any quotes closed on the same line")
     })?;
 
     Ok(text)

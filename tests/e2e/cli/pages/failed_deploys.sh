@@ -32,7 +32,7 @@ anew
 ln -s /srv/shop/uploads /srv/bad/uploads
 sed -i s/CHANGE-ME/wrong-password/ /root/bad.env
 ends_with 1 'step `migrate` has failed' deploy bad
-ends_with 1 'step `restart` has failed' scrimp deploy shop /srv/bad --variables - < /root/bad.env
+ends_with 1 'step `restart` has failed' scrimp deploy shop /srv/bad --set-environment - < /root/bad.env
 if grep -r wrong-password /etc/scrimp /run/scrimp-deploy; then false; fi
 
 echo "== a worker that exits puts back the program before it, even while another site's file is broken"
@@ -51,7 +51,7 @@ ends_with 7 'typed shop' scrimp run jobs -- sh -c 'echo "$(cat) $(id -un)"; exit
 
 echo "== HUP and a closed output stop nothing, and a second deploy is refused"
 release next
-scrimp deploy shop /srv/next --variables /root/next.env -- sh -c 'until [ -e /srv/go ]; do echo waiting; sleep 0.2; done' &> >(head -n 2) &
+scrimp deploy shop /srv/next --set-environment /root/next.env -- sh -c 'until [ -e /srv/go ]; do echo waiting; sleep 0.2; done' &> >(head -n 2) &
 command=$!
 wait_for 'pgrep -u shop -f /srv/go'
 ends_with 1 'another deploy is in progress' deploy good

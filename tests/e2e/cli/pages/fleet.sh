@@ -24,7 +24,7 @@ release() {
     echo "$1" > "/srv/$1/static/release"
     printf 'DATABASE_PASSWORD=CHANGE-ME\nSECRET_KEY=secret\nRELEASE=%s\n' "$1" > "/root/$1.env"
 }
-deploy() { "${@:2}" scrimp deploy shop "/srv/$1" --variables "/root/$1.env" -- python3 manage.py migrate; }
+deploy() { "${@:2}" scrimp deploy shop "/srv/$1" --set-environment "/root/$1.env" -- python3 manage.py migrate; }
 
 # Prints the release of each part of the site.
 parts() {

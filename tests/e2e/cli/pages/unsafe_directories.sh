@@ -70,10 +70,10 @@ for path in /srv/copy /srv/copy/v1 /srv/copy/v1/scrimp.toml /srv/copy/v1/code /s
     touch /srv/copy/v1/code /srv/copy/wiki.env
     acl access 7 $path
     runuser -u www-data -- test -w $path
-    ends_with 78 "can change $path:" scrimp deploy wiki /srv/copy/v1 --variables /srv/copy/wiki.env
+    ends_with 78 "can change $path:" scrimp deploy wiki /srv/copy/v1 --set-environment /srv/copy/wiki.env
 done
 
 echo "== scrimp deploy takes no variables from another user's named pipe"
 rm -f /srv/copy/wiki.env
 runuser -u www-data -- mkfifo /tmp/wiki.env
-ends_with 78 'can change /tmp/wiki.env:' timeout 20 scrimp deploy wiki /srv/copy/v1 --variables /tmp/wiki.env
+ends_with 78 'can change /tmp/wiki.env:' timeout 20 scrimp deploy wiki /srv/copy/v1 --set-environment /tmp/wiki.env
