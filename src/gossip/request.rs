@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn every_kind_survives_encoding() {
         let documents = [None, Some([7; 16])].map(|digest| Request::Document(Topic::Certificates, digest));
-        for request in [Request::Hello("shop", "0.9.0"), Request::Apps(b"apps")].into_iter().chain(documents) {
+        for request in [Request::Hello("shop", "0.1.0"), Request::Apps(b"apps")].into_iter().chain(documents) {
             assert_eq!(Request::decode(&request.encode()), Some(request));
         }
     }

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use crate::Failure;
 
-/// The version of this program, such as `0.9.0`.
+/// The version of this program, such as `1.2.3`.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Completes a message such as "it is ..." about an invitation, a key or a document whose format this version does not
@@ -36,7 +36,7 @@ mod tests {
 
     #[test]
     fn mismatch_names_both_versions_and_the_older_machine() {
-        for (version, remedy) in [("0.9.0-rc.1", "upgrade web-1"), ("100.0.0", "upgrade this machine")] {
+        for (version, remedy) in [("0.1.0-rc.1", "upgrade web-1"), ("100.0.0", "upgrade this machine")] {
             let failure = mismatch("web-1", Some(version));
             assert!(failure.description().contains(version) && failure.description().ends_with(VERSION));
             assert_eq!(failure.remedy(), Some(remedy));

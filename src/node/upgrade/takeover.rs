@@ -126,7 +126,7 @@ impl Takeover {
                     })?);
                 }
                 (word, _) if word == "begin" => {
-                    return node.context("the old process is older than 0.9.0: restart the service");
+                    return node.context("the old process has handed over no state: restart the service");
                 }
                 _ => {}
             }

@@ -64,7 +64,7 @@ fn record() -> Record {
 
     Record {
         version: 3,
-        scrimp_version: Some(parse("0.9.0")),
+        scrimp_version: Some(parse("0.1.0")),
         presence: Presence::Stopping,
         other_address: Some(address()),
         holder: Holder::of(&keyring()),
@@ -314,7 +314,7 @@ fn format_of_swim_packets() {
 #[test]
 fn format_of_requests_and_invitations() {
     for (name, growth, request) in [
-        ("request-hello", Growth::After(b' '), Request::Hello("shop", "0.9.0")),
+        ("request-hello", Growth::After(b' '), Request::Hello("shop", "0.1.0")),
         ("request-apps", Growth::Never, Request::Apps(b"body")),
         ("request-document", Growth::Bytes, Request::Document(Topic::Removals, Some([7; 16]))),
     ] {
