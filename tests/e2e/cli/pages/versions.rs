@@ -1,13 +1,17 @@
 //! Upgrades and downgrades a cluster between the oldest compatible build and this one, with real packages and under load.
 
+use std::process::Command;
+
 use support::systemd::Lab;
-use support::{program, require};
+use support::{program, require, test_seed};
 
 use super::fleet::{add_second_balancer, run, shop_on};
 use super::{BACKENDS, LB, boot_machines};
 
 const BALANCERS: [&str; 2] = ["lb", "lb-2"];
 const WEB: &str = BACKENDS[0].0;
+/// The backend that must stay out of the cluster with each version.
+const REVOKED: &str = BACKENDS[1].0;
 
 /// Requests a page that needs the database from both balancers.
 const VISIT: &str = "visit() { get / && get / --connect-to ::10.0.0.2:; }";
@@ -23,10 +27,38 @@ assert [one["state"] for one in view["workers"][0]["nodes"]] == ["running"], vie
 /// Checks that the service runs the installed program.
 const IS_INSTALLED: &str = r#"systemctl show -P MainPID scrimp-lb scrimp-backend | grep '[1-9]' | while read -r pid; do [ "/proc/$pid/exe" -ef /usr/bin/scrimp ]; done"#;
 
+/// Returns the version number that a build of scrimp prints.
+fn version_of(program: &str) -> String {
+    let output = Command::new(program).arg("--version").output().unwrap();
+    let line = String::from_utf8(output.stdout).unwrap();
+    line.split_whitespace().nth(1).unwrap().to_owned()
+}
+
+/// Waits until both balancers list `machine` with this version number.
+fn wait_for_version(lab: &Lab, machine: &str, number: &str) {
+    let script = format!(
+        r#"has_version() {{ scrimp members --json | tee /tmp/said | python3 -c 'import json, sys
+members = json.load(sys.stdin)["members"]
+versions = {{one["version"] for one in members if one["name"] == "{machine}" and one["state"] == "alive"}}
+sys.exit(versions != {{"{number}"}})'; }}
+wait_for has_version"#
+    );
+    for balancer in BALANCERS {
+        run(lab, balancer, &script);
+    }
+}
+
 #[test]
 #[ignore = "long: needs the first release, and root for systemd"]
 fn two_versions_share_a_cluster() {
-    let lab = Lab::with_release_of(require::tool("first-release/scrimp").to_str().unwrap());
+    let mut random = fastrand::Rng::with_seed(test_seed());
+    let old_program = require::tool("first-release/scrimp").display().to_string();
+    let old_number = version_of(&old_program);
+    let new_number = version_of(&program());
+    assert_ne!(old_number, new_number, "the two builds must differ in their version: see tests/install");
+
+    // The guide puts the database on the balancer `lb`.
+    let lab = Lab::with_release_of(&old_program);
     let lab = shop_on(boot_machines(lab, &BACKENDS), 2);
     add_second_balancer(&lab);
     let (new, all) = (lab.pack(&program()), ["lb", "lb-2", "web-1", "web-2"]);
@@ -34,20 +66,18 @@ fn two_versions_share_a_cluster() {
         lab.copy(machine, &lab.release(), "/root/old");
         lab.copy(machine, &new, "/root/new");
     }
-    lab.run(LB, "scrimp revoke web-2");
+    lab.run(LB, &format!("scrimp revoke {REVOKED}"));
     run(&lab, "laptop", &format!("{VISIT}; wait_for visit; repeat visit"));
     let serials = run(&lab, "laptop", SERIALS);
     let programs = || lab.run(WEB, "pgrep -o gunicorn; pgrep -u shop -of jobs.sh");
     let first_programs = programs();
 
-    // Balancers and backends each go first, in both directions. `lb` has the database.
-    let rounds = [
-        ("new", ["lb", "lb-2", "web-1", "web-2"]),
-        ("old", ["web-2", "web-1", "lb-2", "lb"]),
-        ("new", ["web-2", "web-1", "lb-2", "lb"]),
-        ("old", ["lb", "lb-2", "web-1", "web-2"]),
-    ];
-    for (version, order) in rounds {
+    // Upgrade all machines and downgrade them again, twice. Each round has a random order.
+    for (version, number) in [("new", &new_number), ("old", &old_number)].repeat(2) {
+        let mut order = all;
+        random.shuffle(&mut order);
+        println!("== order for the {version} version: {order:?}");
+
         for machine in order {
             println!("== {machine} gets the {version} version");
             run(&lab, machine, &format!("dpkg -i /root/{version}/*.deb; {IS_INSTALLED}"));
@@ -57,6 +87,9 @@ fn two_versions_share_a_cluster() {
                 "before=$(wc -l < /tmp/done); wait_for '[ $(wc -l < /tmp/done) -gt $((before + 10)) ]'",
             );
             BALANCERS.iter().for_each(|balancer| drop(run(&lab, balancer, IS_WELL)));
+            if machine != REVOKED {
+                wait_for_version(&lab, machine, number);
+            }
         }
     }
     assert_eq!(programs(), first_programs);
