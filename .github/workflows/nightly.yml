@@ -21,7 +21,8 @@ jobs:
       - run: .github/free-disk
       - name: Allow user namespaces
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - run: sudo tests/run --container long
+      # RUNNER_ENVIRONMENT turns a broken promise about time into a warning on a hosted runner.
+      - run: sudo --preserve-env=RUNNER_ENVIRONMENT tests/run --container long
       # The long tier has fixed seeds. This step uses new seeds each night.
       - run: sudo tests/run --container faults
 

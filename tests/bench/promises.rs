@@ -10,13 +10,15 @@
 //!
 //! Six tests run in parallel, and can disturb each other. So a test with a broken promise is measured once more, alone,
 //! and that run counts. The report shows both runs. A test that fails is not run again.
+//!
+//! GitHub's hosted runners share their processors, so a time above its limit is only a warning there.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::process::{Command, ExitCode};
 
-use support::promise::{self, FIGURES_VARIABLE, Figure};
+use support::promise::{self, FIGURES_VARIABLE, Figure, Verdict};
 
 fn main() -> ExitCode {
     let mut names: Vec<String> = std::env::args().skip(1).collect();
@@ -29,6 +31,7 @@ fn main() -> ExitCode {
     assert!(!open.is_empty(), "no test in tests/bench/promises.txt matches {names:?}");
 
     let (count, mut has_failed) = (open.len(), false);
+    let mut last_figures = BTreeMap::new();
     for (title, threads) in [("side by side", 6), ("alone", 1)] {
         if !open.is_empty() {
             let (have_passed, results) = measure(&open, threads);
@@ -37,18 +40,28 @@ fn main() -> ExitCode {
             let silent: Vec<_> = open.extract_if(.., |test| !results.contains_key(test)).collect();
             silent.iter().for_each(|test| println!("{test}\n    FAILED: it has measured nothing"));
             has_failed |= !have_passed || !silent.is_empty();
-            open.retain(|test| results[test].iter().any(is_broken));
+            open.retain(|test| results[test].iter().any(|figure| verdict(figure) != Verdict::Kept));
+            last_figures.extend(results);
         }
     }
+
+    let figures: Vec<&Figure> = last_figures.values().flatten().collect();
+    for figure in figures.iter().filter(|figure| verdict(figure) == Verdict::Slow) {
+        let Figure { test, what, value, limit, unit } = figure;
+        println!("::warning::{test}: {what}: {value:.2} {unit} on a shared runner; the promise is at most {limit:.2}");
+    }
+    let is_broken = figures.iter().any(|figure| verdict(figure) == Verdict::Broken);
+
     println!("promises: {} of {count} tests have a figure above its limit", open.len());
     if has_failed {
         println!("promises: a test has failed, so its figures mean nothing");
     }
-    if open.is_empty() && !has_failed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if is_broken || has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-fn is_broken(figure: &Figure) -> bool {
-    figure.value > figure.limit
+fn verdict(figure: &Figure) -> Verdict {
+    let is_shared = std::env::var("RUNNER_ENVIRONMENT").is_ok_and(|runner| runner == "github-hosted");
+    figure.verdict(is_shared)
 }
 
 /// Runs `tests`. Returns whether all have passed, and the figures of each one that has reported any.
@@ -83,7 +96,11 @@ fn print(test: &str, figures: &[Figure]) {
     sorted.dedup_by_key(|figure| &figure.what);
     println!("{test}");
     for figure @ Figure { what, value, limit, unit, .. } in sorted {
-        let verdict = if is_broken(figure) { "BROKEN" } else { "ok" };
+        let verdict = match verdict(figure) {
+            Verdict::Kept => "ok",
+            Verdict::Slow => "slow",
+            Verdict::Broken => "BROKEN",
+        };
         println!("    {verdict:<6} {value:>10.2} of {limit:>10.2} {unit:<5} {what}");
     }
 }

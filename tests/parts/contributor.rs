@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
+use support::promise::{Figure, Verdict};
 use support::repository;
 
 /// Runs a test that needs nginx, with an empty `PATH`. Returns whether it succeeded, and its output.
@@ -41,6 +42,24 @@ fn build_for_another_system_stops_with_one_sentence() {
     };
     assert_eq!(errors("linux"), [""; 0]);
     assert_eq!(errors("macos"), ["scrimp runs only on Linux: build it in a Linux container or virtual machine."]);
+}
+
+#[test]
+fn shared_runner_excuses_a_time_but_no_memory_or_count() {
+    let rows = [
+        ("ms", Verdict::Slow),
+        ("× nginx", Verdict::Slow),
+        ("% of a core", Verdict::Slow),
+        ("KiB", Verdict::Broken),
+        ("MB", Verdict::Broken),
+        ("", Verdict::Broken),
+    ];
+    for (unit, on_shared_runner) in rows {
+        let figure = |value| Figure { test: String::new(), what: String::new(), value, limit: 1.0, unit: unit.into() };
+        assert_eq!(figure(1.0).verdict(true), Verdict::Kept, "{unit}");
+        assert_eq!(figure(1.1).verdict(true), on_shared_runner, "{unit}");
+        assert_eq!(figure(1.1).verdict(false), Verdict::Broken, "{unit}");
+    }
 }
 
 /// Returns each crate of a build with its features.

@@ -3,7 +3,7 @@
 //!
 //! Tests share a busy machine and run a debug build, so they enforce only a generous deadline themselves. The benchmark
 //! runs the tests that `tests/bench/promises.txt` lists, collects their measurements, and fails if one is above its
-//! limit.
+//! limit. On a shared machine, it only warns about a time.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -13,6 +13,9 @@ use crate::{PATIENCE, repository};
 
 /// The environment variable with the path of the file in which the benchmark collects measurements.
 pub const FIGURES_VARIABLE: &str = "SCRIMP_TEST_FIGURES";
+
+/// The units of memory and of counts. A figure with any other unit depends on the speed of the machine.
+const SPEED_INDEPENDENT_UNITS: [&str; 5] = ["bytes", "KiB", "MB", "", "times a day"];
 
 /// Records the duration `took` of `what`, so that the benchmark can enforce `limit`. The test itself fails only if the
 /// limit is exceeded by more than [`PATIENCE`].
@@ -66,4 +69,27 @@ pub struct Figure {
     pub value: f64,
     pub limit: f64,
     pub unit: String,
+}
+
+impl Figure {
+    /// Compares the figure with its limit. `is_shared` says that other people's jobs can slow down this machine.
+    pub fn verdict(&self, is_shared: bool) -> Verdict {
+        let depends_on_speed = !SPEED_INDEPENDENT_UNITS.contains(&self.unit.as_str());
+        if self.value <= self.limit {
+            Verdict::Kept
+        } else if is_shared && depends_on_speed {
+            Verdict::Slow
+        } else {
+            Verdict::Broken
+        }
+    }
+}
+
+/// The result of comparing a [`Figure`] with its limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Kept,
+    /// The figure is above its limit, but a shared machine can be the cause. The benchmark only warns.
+    Slow,
+    Broken,
 }

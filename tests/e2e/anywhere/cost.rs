@@ -172,7 +172,12 @@ fn idle_tunnels_cost_little_memory() {
         ["lb", "web-0"].map(|host| lab.node(host).resident_kib() as f64)
     });
     for (number, node) in ["balancer", "backend"].into_iter().enumerate() {
-        promise::at_most(&format!("memory of an idle {node}"), tunnel[number] / direct[number], 1.15, "× direct");
+        promise::at_most(
+            &format!("memory of an idle {node}, to 1.15 × direct"),
+            tunnel[number],
+            1.15 * direct[number],
+            "KiB",
+        );
         promise::idle_memory(&format!("memory of an idle {node} with tunnels"), tunnel[number]);
     }
 }
