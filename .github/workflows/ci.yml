@@ -1,4 +1,5 @@
 # Tests each pull request and each push to main. release.yml calls this workflow before it publishes.
+# The repository variable SKIP turns off single jobs: see "Skip a step" in CONTRIBUTING.md.
 name: ci
 on:
   pull_request:
@@ -17,10 +18,11 @@ concurrency:
 jobs:
   # `cargo test` must pass without root on a system that has only Rust and a C compiler.
   cargo-test:
+    if: ${{ !contains(vars.SKIP, 'cargo-test') }}
     strategy:
       fail-fast: false
       matrix:
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        runner: ${{ fromJSON(contains(vars.SKIP, 'arm64') && '["ubuntu-24.04"]' || '["ubuntu-24.04", "ubuntu-24.04-arm"]') }}
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     steps:
@@ -41,6 +43,7 @@ jobs:
 
   # This takes about an hour on two cores. It has no cache, so that no earlier run can change the tests of a release.
   all-tests:
+    if: ${{ !contains(vars.SKIP, 'all-tests') }}
     runs-on: ubuntu-24.04
     timeout-minutes: 150
     steps:
@@ -54,6 +57,7 @@ jobs:
       - run: sudo tests/run --container
 
   dependencies:
+    if: ${{ !contains(vars.SKIP, 'dependencies') }}
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     steps:
@@ -64,6 +68,7 @@ jobs:
       - run: cargo deny --locked check
 
   workflows:
+    if: ${{ !contains(vars.SKIP, 'workflows') }}
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     steps:

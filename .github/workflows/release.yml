@@ -1,7 +1,7 @@
-# Builds a release when a tag such as v0.9.0 is pushed, and tries its packages on bare distributions. If all tests of
-# ci.yml pass too, it signs and publishes the release. A run for a branch, started by hand, signs and publishes nothing.
+# Builds the packages, and tries them on bare distributions. A run by hand needs no key, works in any fork, and leaves the
+# artifact `packages`. The push of a tag such as v1.2.3 also signs and publishes them, if all tests of ci.yml pass too.
 #
-# "Publish a release" in CONTRIBUTING.md lists the secrets and variables. The logic is in deploy/packages/release.
+# "Publish a release" in CONTRIBUTING.md lists the secrets and variables, such as SKIP. The logic is in deploy/packages/release.
 name: release
 on:
   push:
@@ -15,7 +15,9 @@ env:
   RUST: "1.95.0"
   SCRIMP_MAINTAINER: ${{ vars.MAINTAINER }}
   SCRIMP_HOME: ${{ github.server_url }}/${{ github.repository }}
-  SCRIMP_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
+  # A run by hand publishes nothing, so it has no tag to check, and install.sh has no address to download from.
+  TAG: ${{ github.event_name == 'push' && github.ref_name || '' }}
+  SCRIMP_URL: ${{ github.event_name == 'push' && format('{0}/{1}/releases/download/{2}', github.server_url, github.repository, github.ref_name) || '' }}
 
 jobs:
   tests:
@@ -26,10 +28,12 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     strategy:
+      # A failure of the second build must not cancel the first one, which has the packages.
+      fail-fast: false
       matrix:
-        include:
-          - { folder: one, artifact: release }
-          - { folder: another/folder, artifact: again }
+        folder: ${{ fromJSON(contains(vars.SKIP, 'compare') && '["one"]' || '["one", "another/folder"]') }}
+    outputs:
+      second-checksums: ${{ steps.second.outputs.checksums }}
     defaults:
       run:
         working-directory: ${{ matrix.folder }}
@@ -42,20 +46,28 @@ jobs:
           fetch-depth: 0
       - run: deploy/packages/release check "$TAG"
         env:
-          TAG: ${{ github.ref_type == 'tag' && github.ref_name || '' }}
+          SKIP: ${{ vars.SKIP }}
       - run: .github/free-disk
       - run: |
           rustup toolchain install "$RUST" --profile minimal \
             --target x86_64-unknown-linux-musl --target aarch64-unknown-linux-musl
           rustup default "$RUST"
-      - run: deploy/packages/build
-      - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
+      - run: deploy/packages/build ${{ contains(vars.SKIP, 'arm64') && 'x86_64' || 'x86_64 aarch64' }}
+      - if: matrix.folder == 'one'
+        uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with:
-          name: ${{ matrix.artifact }}
-          path: ${{ matrix.folder }}/target/packages
+          name: packages
+          path: one/target/packages
+          if-no-files-found: error
+          overwrite: true
+      # The second build passes on only its checksums, so that a run has one artifact to download.
+      - if: matrix.folder != 'one'
+        id: second
+        run: printf 'checksums<<END\n%s\nEND\n' "$(cat target/packages/SHA256SUMS)" >>"$GITHUB_OUTPUT"
 
   compare:
     needs: build
+    if: ${{ !contains(vars.SKIP, 'compare') }}
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     steps:
@@ -64,21 +76,20 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
-          name: release
+          name: packages
           path: release
-      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
-        with:
-          name: again
-          path: again
-      - run: deploy/packages/release compare release again
+      - run: echo "$SECOND_CHECKSUMS" | deploy/packages/release compare release
+        env:
+          SECOND_CHECKSUMS: ${{ needs.build.outputs.second-checksums }}
 
   try:
     needs: build
+    if: ${{ !contains(vars.SKIP, 'try') }}
     strategy:
       fail-fast: false
       matrix:
         system: ["debian:12", "debian:13", "ubuntu:24.04", "amazonlinux:2023", "fedora:latest", "alpine:latest"]
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        runner: ${{ fromJSON(contains(vars.SKIP, 'arm64') && '["ubuntu-24.04"]' || '["ubuntu-24.04", "ubuntu-24.04-arm"]') }}
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 20
     steps:
@@ -87,7 +98,7 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
-          name: release
+          name: packages
           path: target/packages
       - name: Make the root folder of ${{ matrix.system }}
         env:
@@ -102,8 +113,11 @@ jobs:
 
   # Only this job gets the signing key. It compiles nothing and runs no file of the release.
   sign:
-    needs: [tests, compare, try]
-    if: github.ref_type == 'tag'
+    needs: [tests, build, compare, try]
+    # By default, a skipped job skips all that follow it. A job that has timed out counts as cancelled.
+    if: >-
+      !cancelled() && github.event_name == 'push' && needs.build.result == 'success' &&
+      !contains(needs.*.result, 'failure') && !contains(needs.*.result, 'cancelled')
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     environment: release
@@ -113,18 +127,20 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
-          name: release
+          name: packages
           path: release
       - run: deploy/packages/release sign release
         env:
           SIGNING_KEY: ${{ secrets.SIGNING_KEY }}
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with:
-          name: final
+          name: signed
           path: release
+          overwrite: true
 
   publish:
     needs: sign
+    if: ${{ !cancelled() && needs.sign.result == 'success' }}
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:
@@ -136,7 +152,7 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
-          name: final
+          name: signed
           path: release
       - name: Publish the container images
         if: vars.IMAGE != ''
