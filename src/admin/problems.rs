@@ -64,7 +64,7 @@ pub async fn follow(mut sources: Sources) {
     loop {
         update(&sources, SystemTime::now());
         if let Some(balancers) = &sources.balancers {
-            let has_problems = !sources.problems.summary().sentences.is_empty();
+            let has_problems = !sources.problems.summary().problems.is_empty();
             balancers.publish(|state| state.has_problems = has_problems);
         }
 
@@ -649,7 +649,7 @@ mod tests {
     fn problems(set: impl FnOnce(&Board)) -> Vec<String> {
         let board = Board::default();
         set(&board);
-        board.summary().sentences
+        board.summary().problems.iter().map(ToString::to_string).collect()
     }
 
     fn only_problem(set: impl FnOnce(&Board)) -> String {

@@ -62,8 +62,7 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
     let pools = sources.pools.as_ref().map(Watched::get);
     let join = sources.join.get();
     let notices = sources.notices.get();
-    let problems = problems::summary(sources, now);
-    let programs = programs(sources);
+    let summary = problems::summary(sources, now);
     let drained = pools.iter().flat_map(|pools| routes(pools, Pool::is_in_maintenance));
     let mixtures = pools.iter().flat_map(|pools| problems::releases::mixtures(&roster, pools));
 
@@ -98,12 +97,10 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
         all_backends_fail: pools.as_ref().is_some_and(|pools| pools.all_backends_fail()),
         local_apps: sources.local_apps.as_ref().map(|apps| apps.get().iter().map(local_app).collect()),
         notice: notices.text.clone(),
-        program: if let [only] = programs.as_slice() { Some(only.clone()) } else { None },
-        programs,
+        programs: programs(sources),
         old_launcher: sources.programs.as_ref().and_then(|report| report.get().old_launcher),
-        problems: problems.sentences,
-        problem_count: problems.counts.values().sum(),
-        problem_details: problems.details,
+        problems: summary.problems,
+        omitted_problems: summary.omitted,
     }
 }
 
@@ -119,8 +116,7 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         version,
         uptime_seconds,
         problems,
-        problem_count,
-        problem_details,
+        omitted_problems,
         certificates,
         failover,
         programs,
@@ -136,8 +132,7 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         now: now.into(),
         uptime_seconds,
         problems,
-        problem_count,
-        problem_details,
+        omitted_problems,
         certificates: certificates.unwrap_or_default(),
         failover,
         programs,
@@ -399,8 +394,7 @@ impl<'a> Context<'a> {
                 .filter(|count| *count > 0),
             domains: domains.iter().map(ToString::to_string).collect(),
             domains_hidden,
-            path: paths.first().map_or_else(String::new, ToString::to_string),
-            more_paths: paths.iter().skip(1).map(ToString::to_string).collect(),
+            path: paths.iter().map(ToString::to_string).collect(),
             clients: Clients::merge(entry.clients.iter()),
             backends: entry.backends,
         }

@@ -91,21 +91,14 @@ pub struct StatusView {
     /// The programs that this backend runs.
     #[serde(default)]
     pub programs: Vec<ProgramReport>,
-    /// The backend's program if it runs exactly one; `None` if it runs none or several.
-    pub program: Option<ProgramReport>,
     /// The version of the launcher (the parent process of the programs), if it still runs the version from before an
     /// upgrade. Left out of the JSON otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_launcher: Option<String>,
-    /// All problems, each as a sentence with a suggested fix where one is known.
-    pub problems: Vec<String>,
-    /// The total number of problems. It can exceed the length of `problems`, which lists only 10 of each kind and sums
-    /// up the rest in one sentence.
-    #[serde(default)]
-    pub problem_count: usize,
-    /// The problems as objects, at most 10 of each kind.
-    #[serde(default)]
-    pub problem_details: Vec<ProblemView>,
+    /// The problems, at most 10 of each kind.
+    pub problems: Vec<ProblemView>,
+    /// The number of further problems, which `problems` omits because their kind has more than 10.
+    pub omitted_problems: usize,
 }
 
 /// Numbers of backends by how a balancer reaches them. A machine counts once for each of its applications, unless it is
@@ -383,11 +376,8 @@ pub struct AppView {
     /// applications that it does not offer. Left out of the JSON if not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub domains_hidden: bool,
-    /// The first path prefix that it serves.
-    pub path: String,
-    /// The path prefixes that the application serves in addition to `path`. Left out of the JSON if there are none.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub more_paths: Vec<String>,
+    /// The path prefixes that it serves. The field has the name of the setting, which takes a list too.
+    pub path: Vec<String>,
     /// The clients that may use the application, whether configured or by default. Left out of the JSON if all may.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clients: Option<Clients>,
@@ -471,14 +461,10 @@ pub struct OverviewView {
     pub now: Time,
     /// Seconds since the node started.
     pub uptime_seconds: u64,
-    /// All problems, each as a sentence.
-    pub problems: Vec<String>,
-    /// See [`StatusView::problem_count`].
-    #[serde(default)]
-    pub problem_count: usize,
-    /// See [`StatusView::problem_details`].
-    #[serde(default)]
-    pub problem_details: Vec<ProblemView>,
+    /// See [`StatusView::problems`].
+    pub problems: Vec<ProblemView>,
+    /// See [`StatusView::omitted_problems`].
+    pub omitted_problems: usize,
     /// The certificates for clients. Empty on a backend.
     #[serde(default)]
     pub certificates: Vec<CertificateReport>,

@@ -210,7 +210,7 @@ impl Tour<'_> {
         self.processes.kill_backend(name).await?;
         self.printer.print(&format!("killed {name} without warning (kill -9), requests continue"))?;
 
-        let is_reported = |status: &StatusView| status.problem_details.iter().any(|problem| problem.subject == name);
+        let is_reported = |status: &StatusView| status.problems.iter().any(|problem| problem.subject == name);
         self.wait_for_status(is_reported)
             .await
             .with_context(|| format!("the balancer reports no problem with {name}"))?;
@@ -276,7 +276,7 @@ impl Tour<'_> {
     /// Waits until the balancer's status lists no problems. Then, unless nginx is the proxy, prints how many requests
     /// failed, and how many were rescued by a retry or by the old version.
     async fn report(&self, has_nginx: bool) -> anyhow::Result<()> {
-        self.wait_for_status(|status| status.problem_count == 0).await.context("the balancer still has a problem")?;
+        self.wait_for_status(|status| status.problems.is_empty()).await.context("the balancer still has a problem")?;
         self.printer.print("scrimp status: no problems")?;
 
         if has_nginx {

@@ -129,7 +129,7 @@ async fn show_leave(node: &Client, limit: Duration) {
 
     while seen_at.elapsed() < limit {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
-        let problems = node.status().await.map(|status| status.problem_details).unwrap_or_default();
+        let problems = node.status().await.map(|status| status.problems).unwrap_or_default();
         let Some(step) = problems.into_iter().find(|problem| problem.kind == LEAVING_NAME) else { continue };
 
         seen_at = Instant::now();

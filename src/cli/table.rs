@@ -22,6 +22,7 @@ use scrimp_admin::view::{
 use scrimp_model::name::{NodeName, Release};
 use scrimp_model::tunnel::SOCKET_PORT;
 use scrimp_report::failed_requests::{FailedRequest, RequestOutcome};
+use scrimp_report::problem::ProblemView;
 use scrimp_report::{CertificateReport, CertificateState, ListReport, ListenReport, StoreReport};
 use scrimp_sys::time::Time;
 use textwrap::{WordSeparator, WordSplitter, WrapAlgorithm};
@@ -55,7 +56,7 @@ pub fn status(view: &StatusView, now: SystemTime, width: usize) -> String {
     add_serving_facts(&mut facts, view, now);
     add_program_facts(&mut facts, view);
 
-    clean(&(facts.text + &problems(&view.problems, view.problem_count, width)))
+    clean(&(facts.text + &problems(&view.problems, view.omitted_problems, width)))
 }
 
 /// The labelled lines of `scrimp status`.
@@ -370,13 +371,15 @@ fn app_heading(app: &AppView, width: usize) -> String {
         let users = app.used_by.as_ref().map(|nodes| format!(", used by {}", shorten(nodes, room, "no machine")));
         head = format!("{}: internal{}", app.name, users.unwrap_or_default());
     } else if matches!(app.protocol.as_str(), "http" | "https" | "h2c" | "h2") {
-        let room = width.saturating_sub(head.len() + 8 + app.path.len()).max(24);
+        let room = width.saturating_sub(head.len() + 8 + app.path.first().map_or(0, String::len)).max(24);
         let none = if app.domains_hidden { "hosts that backends do not see" } else { "any host" };
         let _ = write!(head, " for {}", shorten(&app.domains, room, none));
     }
 
-    if app.path != "/" && app.more_paths.is_empty() {
-        let _ = write!(head, ", path {}", app.path);
+    if let [path] = app.path.as_slice()
+        && path != "/"
+    {
+        let _ = write!(head, ", path {path}");
     }
 
     head + "\n"
@@ -385,8 +388,8 @@ fn app_heading(app: &AppView, width: usize) -> String {
 fn app(app: &AppView, now: SystemTime, width: usize) -> String {
     let mut head = app_heading(app, width);
 
-    if !app.more_paths.is_empty() {
-        head += &wrap("  ", &format!("paths: {}, {}", app.path, app.more_paths.join(", ")), width);
+    if app.path.len() > 1 {
+        head += &wrap("  ", &format!("paths: {}", app.path.join(", ")), width);
     }
     if let Some(clients) = &app.clients {
         head += &wrap("  ", &format!("clients: {clients}"), width);
@@ -597,13 +600,17 @@ fn certificate_line(certificate: &CertificateReport, now: SystemTime, width: usi
     }
 }
 
-fn problems(problems: &[String], count: usize, width: usize) -> String {
+fn problems(problems: &[ProblemView], omitted: usize, width: usize) -> String {
     if problems.is_empty() {
         return "no problems\n".to_owned();
     }
 
-    let lines: String = problems.iter().map(|problem| wrap("  - ", problem, width)).collect();
-    format!("{}:\n{lines}", number(count, "problem"))
+    let mut lines: String = problems.iter().map(|problem| wrap("  - ", &problem.to_string(), width)).collect();
+    if omitted > 0 {
+        lines += &wrap("  - ", &format!("and {} of the same kinds", number(omitted, "more problem")), width);
+    }
+
+    format!("{}:\n{lines}", number(problems.len() + omitted, "problem"))
 }
 
 /// Formats a count with its noun, such as `1 seed` or `2 seeds`.
@@ -840,8 +847,7 @@ mod tests {
             internal: false,
             used_by: None,
             domains: Vec::new(),
-            path: "/".into(),
-            more_paths: Vec::new(),
+            path: vec!["/".into()],
             backends,
         }
     }
@@ -922,7 +928,7 @@ mod tests {
                 https: true,
                 maintenance: false,
                 domains: (0..30).map(|i| format!("d{i}.example.com")).collect(),
-                path: "/api".into(),
+                path: vec!["/api".into()],
                 ..web(vec![backend("a", reason), backend("b", None), backend("c", reason), draining])
             }],
         };

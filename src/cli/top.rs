@@ -155,7 +155,8 @@ fn url(app: &AppView) -> String {
     let host = app.domains.first().map_or("localhost", String::as_str).replace('*', "www");
     let scheme = if app.https { "https" } else { "http" };
     let port = if app.https { 443 } else { app.listen };
-    format!("{scheme}://{host}:{port}{}", app.path)
+    let path = app.path.first().map_or("/", String::as_str);
+    format!("{scheme}://{host}:{port}{path}")
 }
 
 /// Returns the command that drains the machine of a backend.

@@ -290,14 +290,19 @@ pub struct ProblemView {
     pub since: Time,
 }
 
+impl fmt::Display for ProblemView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Failure::from((self.text.clone(), self.remedy.clone())).fmt(f)
+    }
+}
+
 /// A snapshot of a node's current problems. The kind that has had problems for the longest time comes first.
 #[derive(Debug, Default)]
 pub struct Summary {
-    /// One sentence for each problem in `details`. If a kind has more problems than are listed there, another sentence
-    /// says how many more.
-    pub sentences: Vec<String>,
     /// At most 10 problems of each kind.
-    pub details: Vec<ProblemView>,
+    pub problems: Vec<ProblemView>,
+    /// The number of further problems, which did not fit into `problems`.
+    pub omitted: usize,
     /// The number of problems of each kind that was ever set.
     pub counts: BTreeMap<&'static str, usize>,
 }
@@ -438,19 +443,16 @@ impl Board {
 
             let mut shown: Vec<&Entry> = section.entries.iter().filter(is_shown).collect();
             keep_fairly(&mut shown, SHOWN_MAX, |entry| entry.problem.owner);
+            summary.omitted += count - shown.len();
+
             for Entry { problem, since, .. } in shown {
-                summary.sentences.push(problem.to_string());
-                summary.details.push(ProblemView {
+                summary.problems.push(ProblemView {
                     kind: section.kind.name.to_owned(),
                     subject: problem.subject.clone(),
                     text: problem.text.clone(),
                     remedy: problem.remedy.clone(),
                     since: *since,
                 });
-            }
-
-            if count > SHOWN_MAX {
-                summary.sentences.push(format!("and {} more problems like these", count - SHOWN_MAX));
             }
         }
         summary
@@ -608,6 +610,10 @@ mod tests {
         events.into_iter().map(|event| event.text).collect()
     }
 
+    fn sentences(board: &Board) -> Vec<String> {
+        board.summary().problems.iter().map(ToString::to_string).collect()
+    }
+
     fn full(percent: u8) -> Problem {
         Problem::new("/var", format!("/var is {percent} % full")).with_remedy("free some space")
     }
@@ -629,7 +635,7 @@ mod tests {
 
         let shown = |seconds: u32| {
             let summary = board.summary_at(start + SECOND * seconds);
-            (summary.counts["disk"], summary.sentences.len())
+            (summary.counts["disk"], summary.problems.len())
         };
         assert_eq!([shown(8), shown(9)], [(0, 0), (1, 1)]);
     }
@@ -657,15 +663,15 @@ mod tests {
         board.sections.lock()[0].entries[0].since = earlier;
         board.set(DISK, [full(99), full(99)]);
 
-        let Summary { sentences, details, counts } = board.summary();
-        assert_eq!(sentences, ["/var is 99 % full. What to do: free some space"]);
+        let Summary { problems, counts, .. } = board.summary();
+        assert_eq!(sentences(&board), ["/var is 99 % full. What to do: free some space"]);
         let json = serde_json::json!([{"kind": "disk", "subject": "/var", "text": "/var is 99 % full",
             "remedy": "free some space", "since": earlier}]);
-        assert_eq!(serde_json::to_value(details).unwrap(), json);
+        assert_eq!(serde_json::to_value(problems).unwrap(), json);
         assert_eq!(counts["disk"], 1);
 
         board.set(DISK, None);
-        assert_eq!((board.summary().sentences.len(), board.summary().counts["disk"]), (0, 0));
+        assert_eq!((board.summary().problems.len(), board.summary().counts["disk"]), (0, 0));
         let [began, ended] = <[String; 2]>::try_from(logged(&board)).unwrap();
         assert_eq!(began, "/var is 98 % full. What to do: free some space");
         assert!(ended.starts_with("resolved: /var is 99 % full, after "), "{ended}");
@@ -709,7 +715,7 @@ mod tests {
         let impacts = || scrimp_sys::watch::Watched::get(&board.impacts()).len();
 
         set(true, 0);
-        assert_eq!((board.summary().sentences.len(), impacts()), (1, 0));
+        assert_eq!((board.summary().problems.len(), impacts()), (1, 0));
 
         set(false, 0);
         set(true, 5);
@@ -726,7 +732,7 @@ mod tests {
     fn kind_can_stay_out_of_the_log() {
         let board = Board::default();
         board.set(DISK.not_logged(), [full(99)]);
-        assert_eq!((board.summary().sentences.len(), board.log_due(Instant::now() + WINDOW)), (1, None));
+        assert_eq!((board.summary().problems.len(), board.log_due(Instant::now() + WINDOW)), (1, None));
         board.set(DISK.not_logged(), None);
         assert_eq!(logged(&board), [""; 0]);
     }
@@ -759,7 +765,7 @@ mod tests {
         board.set(DISK, [Problem::new("a", "second")]);
         board.set(other, [Problem::new("a", "first"), Problem::new("a", "same subject")]);
 
-        assert_eq!(board.summary().sentences, ["first", "same subject", "second"]);
+        assert_eq!(sentences(&board), ["first", "same subject", "second"]);
     }
 
     #[test]
@@ -768,10 +774,9 @@ mod tests {
         let problems = |count: usize| (0..count).map(|i| Problem::new(i, format!("{i} {}", "ä".repeat(1100))));
 
         board.set(DISK, problems(500));
-        let all = board.summary().sentences;
-        assert_eq!(all.len(), SHOWN_MAX + 1);
-        assert!(all.last().unwrap().contains("490 more"), "{all:?}");
-        assert!(all[0].len() <= TEXT_BYTES_MAX);
+        let summary = board.summary();
+        assert_eq!((summary.problems.len(), summary.omitted), (SHOWN_MAX, 490));
+        assert!(summary.problems[0].text.len() <= TEXT_BYTES_MAX);
 
         board.set(DISK, problems(KEPT_MAX + 7));
         assert_eq!(board.sections.lock()[0].entries.len(), KEPT_MAX);
@@ -796,7 +801,7 @@ mod tests {
         board.set(DISK, flood.chain([of_key("shop", "shop".to_owned())]));
 
         let summary = board.summary();
-        assert_eq!((summary.counts["disk"], summary.details.len()), (3 * KEPT_MAX + 1, SHOWN_MAX));
-        assert!(summary.sentences.contains(&"shop".to_owned()) && logged(&board).contains(&"shop".to_owned()));
+        assert_eq!((summary.counts["disk"], summary.problems.len()), (3 * KEPT_MAX + 1, SHOWN_MAX));
+        assert!(sentences(&board).contains(&"shop".to_owned()) && logged(&board).contains(&"shop".to_owned()));
     }
 }

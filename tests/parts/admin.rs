@@ -369,7 +369,7 @@ async fn apps_have_the_documented_json() {
     let web = &view["apps"][2];
     assert_eq!(
         (&web["protocol"], &web["listen"], &web["domains"], &web["path"]),
-        (&json!("http"), &json!(80), &json!(["example.com", "www.example.com"]), &json!("/"))
+        (&json!("http"), &json!(80), &json!(["example.com", "www.example.com"]), &json!(["/"]))
     );
     let since: Time = serde_json::from_value(web["backends"][0]["since"].clone()).unwrap();
     assert!(since.get().elapsed().unwrap() < Duration::from_secs(60), "{since}");
@@ -439,7 +439,7 @@ async fn each_backend_state_has_its_reason() {
     assert_eq!(seen, [last, "node-3 down: its node is down"]);
     assert_eq!(server.number("scrimp_last_resort_routes").await, Some(1.0));
     let problems = server.client().status().await.unwrap().problems;
-    assert!(problems.iter().any(|text| text.contains("web has no backend that responds")), "{problems:?}");
+    assert!(problems.iter().any(|problem| problem.text.contains("web has no backend that responds")), "{problems:?}");
     let seen = show(&[(Down, Reach::Silent)], false).await;
     assert_eq!(seen, ["node-2 down: its node is down"]);
     let seen = show(&[(Alive, Reach::Silent), (Down, Reach::Silent)], true).await;
@@ -472,8 +472,8 @@ async fn status_of_a_healthy_node_lists_only_missing_backends() {
     assert_eq!((counts.balancers, counts.backends, counts.suspect, counts.down, counts.silent), (1, 2, 1, 1, 1));
     let unserved =
         ["node-4 is down, so lost.example.com does not respond", "application new on port 80 has no ready backend"];
-    assert_eq!([0, 1].map(|at| status.problem_details[at].text.clone()), unserved);
-    assert_eq!(status.problem_count, 2);
+    assert_eq!([0, 1].map(|at| status.problems[at].text.clone()), unserved);
+    assert_eq!((status.problems.len(), status.omitted_problems), (2, 0));
     let text = table::status(&status, SystemTime::now(), 100);
     assert!(text.starts_with("node-1: balancer of cluster default, running\n"), "{text}");
     assert!(text.lines().all(|line| line.len() <= 120), "{text}");
@@ -526,12 +526,13 @@ async fn status_lists_all_problems() {
         "application smtp of node-2 is not served in full: lb.allow",
         "application web is not ready: cannot connect",
     ] {
-        assert!(status.problems.iter().any(|problem| problem.contains(words)), "{words}: {:?}", status.problems);
+        let is_listed = status.problems.iter().any(|problem| problem.text.contains(words));
+        assert!(is_listed, "{words}: {:?}", status.problems);
     }
     assert!(text.contains("7 problems:"), "{text}");
-    let kinds: Vec<&str> = status.problem_details.iter().map(|problem| problem.kind.as_str()).collect();
+    let kinds: Vec<&str> = status.problems.iter().map(|problem| problem.kind.as_str()).collect();
     assert_eq!(kinds, ["alone", "seed-store", "listen-port", "generate", "refused-offer", "app-not-ready", "vanished"]);
-    assert_eq!(status.problem_details[4].subject, "smtp of node-2");
+    assert_eq!(status.problems[4].subject, "smtp of node-2");
     assert_eq!(server.number("scrimp_problems{kind=\"listen-port\"}").await, Some(1.0));
 
     let view: Value = server.client().get("/v1/status").await.unwrap();

@@ -15,10 +15,22 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use scrimp_model::invitation::Permissions;
 use scrimp_model::key::ClusterKey;
 use scrimp_model::pass::{Credentials, IssuedName, Origin, Pass};
+use scrimp_report::problem::ProblemView;
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 
 use crate::{PATIENCE, Running, SOON, eventually_within, program, require};
+
+/// Returns the problems in a response of `/v1/status`, each as `scrimp status` prints it. A null status, which stands
+/// for a node that does not respond, has none.
+pub fn problems_in(status: &Value) -> Vec<String> {
+    if status.is_null() {
+        return Vec::new();
+    }
+
+    let problems: Vec<ProblemView> = serde_json::from_value(status["problems"].clone()).expect("a list of problems");
+    problems.iter().map(ToString::to_string).collect()
+}
 
 /// The directory, the key and the seed store that the nodes of one test share.
 pub struct Cluster {
@@ -442,8 +454,10 @@ impl Node {
     /// so.
     pub fn problems(&self) -> String {
         let status = self.json("/v1/status");
-        let Some(problems) = status["problems"].as_array() else { return "GET /v1/status failed".to_owned() };
-        problems.iter().filter_map(Value::as_str).collect::<Vec<_>>().join("\n")
+        if status["problems"].is_null() {
+            return "GET /v1/status failed".to_owned();
+        }
+        problems_in(&status).join("\n")
     }
 
     /// Waits until the node's status lists a problem whose message contains all `fragments`. Prints how long that took,

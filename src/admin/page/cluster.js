@@ -121,7 +121,7 @@ function readApp(routes, sites, context) {
     places: distinct(routes.map(placesOf)),
     nodes: distinct(backends.map((backend) => backend.node)),
     releases: distinct(backends.map((backend) => backend.settings?.release)),
-    problems: context.overview.problem_details.filter(isNamed),
+    problems: context.overview.problems.filter(isNamed),
     errors: ownRequests(context.overview.errors),
     saved: ownRequests(context.overview.saved),
     slow: ownRequests(context.overview.slow),
@@ -137,9 +137,10 @@ function readApp(routes, sites, context) {
 }
 
 /** Returns where clients find a route, as "example.com/api" or "port 25". */
-function placesOf({ internal, domains, path, listen }) {
+function placesOf({ internal, domains, path: paths, listen }) {
   if (internal) return "internal";
-  return (domains.length ? domains : [`port ${listen}`]).map((place) => (path === "/" ? place : place + path));
+  const hosts = domains.length ? domains : [`port ${listen}`];
+  return hosts.flatMap((host) => paths.map((path) => (path === "/" ? host : host + path)));
 }
 
 function readWorker({ name, nodes: all }) {
@@ -275,7 +276,8 @@ function readCertificate({ names, file, expires, state, renews, missing_reason, 
  * only if each application has a ready backend and neither has errors nor hangs, no certificate is missing, and no
  * other balancer has a problem.
  */
-function verdictOf({ problem_count: count, members, certificates, maintenance }, apps, isCounting) {
+function verdictOf({ problems: listed, omitted_problems: omitted, members, certificates, maintenance }, apps, isCounting) {
+  const count = listed.length + omitted;
   const problems = `${plural(count, "problem")} ${count === 1 ? "needs" : "need"} attention`;
   const subject = (some) => (some.length === 1 ? `${some[0].name} has` : `${some.length} applications have`);
   const down = apps.filter((app) => app.state.isDown);

@@ -34,14 +34,14 @@ function verdictCard({ tone, title, summary }, ...details) {
   return html("div", `verdict ${tone}`, html("div", "headline", icon(tone), words), details);
 }
 
-function problemList({ problem_details: problems, problem_count: count }, now) {
+function problemList({ problems, omitted_problems: omitted }, now) {
   const item = ({ text, remedy, since }) =>
     html("li", "",
       html("div", "", html("b", "", sentence(text)), remedy && html("p", "dim", "What to do: ", sentence(remedy))),
       html("span", "detail", `since ${formatTime(parseTime(since), now)}`));
   const [shown, button] = shorten("problems", problems, SHORT.problems);
-  const unlisted = count > problems.length && html("li", "dim", `${count - problems.length} more of the same kinds`);
-  return count && [html("ul", "problems", shown.map(item), shown.length === problems.length && unlisted), button];
+  const unlisted = omitted > 0 && html("li", "dim", `${omitted} more of the same kinds`);
+  return problems.length && [html("ul", "problems", shown.map(item), shown.length === problems.length && unlisted), button];
 }
 
 // Applications
@@ -145,23 +145,23 @@ function figureList({ figures, history, backends, isHttp, unit }) {
 
 const errorClass = (figures) => (figures?.hasErrors ? "alarming" : "");
 
-/** Returns an item for each domain of a route. It is a link if a browser can open it. */
-function routeItems({ protocol, listen, https, usesTls, domains, domains_hidden, path, internal, used_by: users }) {
+/** Returns an item for each domain and path of a route. It is a link if a browser can open it. */
+function routeItems({ protocol, listen, https, usesTls, domains, domains_hidden, path: paths, internal, used_by: users }) {
   const item = (...content) => html("li", "", content);
   if (internal) return item("Internal", users && `, used by ${formatNames(users) || "no machine"}`);
   if (!isHttpRoute({ protocol })) {
     return item(`${protocol.toUpperCase()} port ${listen}`, domains.length && ` for ${formatNames(domains)}`);
   }
-  const prefix = path === "/" ? "" : path;
+  const prefixes = paths.map((path) => (path === "/" ? "" : path));
   const ports = https ? `${listen} and 443` : listen;
   if (domains_hidden) return item(`Port ${ports}, for hosts that backends do not see`);
-  if (!domains.length) return item(`Any host on port ${ports}`, prefix && `, path ${prefix}`);
+  if (!domains.length) return prefixes.map((prefix) => item(`Any host on port ${ports}`, prefix && `, path ${prefix}`));
   const scheme = usesTls ? "https" : "http";
   const port = [80, 443].includes(listen) ? "" : `:${listen}`;
-  return domains.map((domain) => {
+  return domains.flatMap((domain) => prefixes.map((prefix) => {
     const url = `${scheme}://${domain}${port}${prefix}`;
     return item(domain.includes("*") ? url : html("a", { href: url, target: "_blank", rel: "noreferrer" }, url));
-  });
+  }));
 }
 
 function backendTable(app) {

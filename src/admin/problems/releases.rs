@@ -175,7 +175,7 @@ mod tests {
         let (roster, pools) = cluster(machines);
         let board = Board::default();
         set(&board, &roster, &pools);
-        let at_first = board.summary().sentences;
+        let at_first = board.summary().problems.iter().map(ToString::to_string).collect();
 
         board.log_due(Instant::now() + DELAY);
         let events = board.events().view(0, SystemTime::UNIX_EPOCH, SystemTime::now()).events;

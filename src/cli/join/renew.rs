@@ -103,7 +103,7 @@ async fn reload_backend(client: &args::Client, old: &Pass, new: &Pass) -> Result
     let is_newly_limited = old.permissions.domains.is_none() && new.permissions.domains.is_some();
     if is_newly_limited {
         let status = node.status().await.map_err(anyhow::Error::new)?;
-        if status.problem_details.iter().any(|problem| problem.kind == scrimp_admin::FEEDBACK_NAME) {
+        if status.problems.iter().any(|problem| problem.kind == scrimp_admin::FEEDBACK_NAME) {
             let name = &new.node.name;
             return Err(anyhow!(
                 "the new key is in use, but a balancer does not serve an application: follow `scrimp status`, or go \

@@ -41,7 +41,7 @@ pub fn top(view: &OverviewView, choice: &Choice, width: usize, height: usize) ->
     const NUMBER_COLUMNS: &[usize] = &[3, 4, 5, 6, 7, 8];
 
     let mut lines = vec![summary_line(view)];
-    let problems: String = view.problems.iter().map(|problem| wrap("! ", problem, width)).collect();
+    let problems: String = view.problems.iter().map(|problem| wrap("! ", &problem.to_string(), width)).collect();
     lines.extend(problems.lines().take(height / 3).map(str::to_owned));
 
     let table = rows(view, &choice.backends(view)).to_text(NUMBER_COLUMNS, UNLIMITED_WIDTH);
@@ -79,7 +79,8 @@ fn summary_line(view: &OverviewView) -> String {
     if !view.history.traffic.is_empty() {
         let _ = write!(line, "  {rate:.0} req/s  p99 {}", millis(slowest));
     }
-    let _ = write!(line, "  {}  {}", number(view.problem_count, "problem"), view.now);
+    let problem_count = view.problems.len() + view.omitted_problems;
+    let _ = write!(line, "  {}  {}", number(problem_count, "problem"), view.now);
 
     line
 }
@@ -181,6 +182,7 @@ mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
     use scrimp_admin::view::{HistoryView, NodeView};
+    use scrimp_report::problem::ProblemView;
 
     use super::*;
     use crate::table::tests::{backend, web};
@@ -219,9 +221,14 @@ mod tests {
             saved: Vec::new(),
             slow: Vec::new(),
             workers: Vec::new(),
-            problems: vec!["web-3 does not respond to this balancer's probes".into()],
-            problem_count: 1,
-            problem_details: Vec::new(),
+            problems: vec![ProblemView {
+                kind: "silent".into(),
+                subject: "web-3".into(),
+                text: "web-3 does not respond to this balancer's probes".into(),
+                remedy: None,
+                since: now,
+            }],
+            omitted_problems: 0,
             certificates: Vec::new(),
             failover: Vec::new(),
             apps: vec![web(vec![backend("web-1", 1), backend("web-2", 2)])],

@@ -12,7 +12,7 @@ const BOTH_FAMILIES: [&str; 2] = ["--bind", "[::]:7377"];
 /// Waits until each node knows the names of all nodes, sees them alive and has no problem with the gossip.
 #[track_caller]
 fn wait_all_known(lab: &Lab) {
-    let problems = |host: &str| lab.node(host).json("/v1/status")["problems"].to_string();
+    let problems = |host: &str| lab.node(host).problems();
     let knows_all = |host: &String| {
         let members = lab.members(host);
         lab.nodes.keys().all(|name| members.iter().any(|seen| seen.name == *name && seen.state == "alive"))

@@ -913,7 +913,8 @@ fn traefik_4544_program_is_offered_when_ready_and_drained_before_stop() {
     let state = |wanted: &'static str| move |apps: &Value| apps["apps"][0]["backends"][0]["state"] == wanted;
     lb.wait_json("/v1/apps", "the application is starting", state("starting"));
     backend.wait_json("/v1/status", "the status has the reason", |status| {
-        status["problems"][0].as_str().is_some_and(|text| text.contains("application web is not ready: cannot connect"))
+        let text = status["problems"][0]["text"].as_str();
+        text.is_some_and(|text| text.contains("application web is not ready: cannot connect"))
     });
     eventually("requests get status 503", || http_get(listen, "x", "/").is_ok_and(|(status, _)| status == 503));
     fs::write(&go, "").unwrap();

@@ -177,9 +177,9 @@ fn apps_prints_table_or_json() {
         );
     }
     assert_eq!((&apps[0]["name"], &apps[0]["protocol"], &apps[0]["listen"]), (&"db".into(), &"tcp".into(), &db.into()));
-    assert_eq!((&apps[0]["domains"], &apps[0]["path"]), (&serde_json::json!([]), &"/".into()));
+    assert_eq!((&apps[0]["domains"], &apps[0]["path"]), (&serde_json::json!([]), &serde_json::json!(["/"])));
     assert_eq!(apps[1]["domains"], serde_json::json!(["example.com", "*.example.com"]));
-    assert_eq!((&apps[1]["path"], &apps[1]["listen"]), (&"/shop".into(), &web.into()));
+    assert_eq!((&apps[1]["path"], &apps[1]["listen"]), (&serde_json::json!(["/shop"]), &web.into()));
     let backend = &apps[1]["backends"][0];
     assert_eq!((&backend["weight"], &backend["requests"], &backend["failures"]), (&200.into(), &3.into(), &0.into()));
     assert_eq!(backend["address"], at);

@@ -2,7 +2,7 @@
 wait_for() { for _ in $(seq 600); do if eval "$1"; then return; fi; sleep 0.1; done; journalctl -n 60; exit 1; }
 refused() { if scrimp restart > /tmp/said 2>&1; then exit 1; fi; cat /tmp/said; grep -q "$1" /tmp/said; }
 get() { curl -fsS http://127.0.0.1/"$1"; }
-field() { scrimp status --json --role backend | python3 -c "import json, sys; print(json.load(sys.stdin)['program']['$1'])"; }
+field() { scrimp status --json --role backend | python3 -c "import json, sys; print(json.load(sys.stdin)['programs'][0]['$1'])"; }
 
 cp /mnt/deploy/systemd/scrimp-lb.service /mnt/deploy/systemd/scrimp-backend.service /etc/systemd/system/
 mkdir -p /etc/default

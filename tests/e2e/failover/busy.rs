@@ -32,7 +32,7 @@ fn program_that_stays_busy_is_one_problem() {
     let taken = worker.lock().unwrap();
     let _slow = site.send_from([127, 0, 0, 2], "GET /report HTTP/1.1\r\nhost: a.example\r\n\r\n");
     until_within("a problem", PATIENCE * 4, || site.lb.problems().contains("does not respond in time"));
-    assert_eq!(site.lb.json("/v1/status")["problem_count"], 1, "{}", site.lb.problems());
+    assert_eq!(site.lb.json("/v1/status")["problems"].as_array().unwrap().len(), 1, "{}", site.lb.problems());
     drop(taken);
     site.lb.wait_no_problem();
 }

@@ -139,7 +139,8 @@ fn check_served(world: &World, exchanges: &[Exchange], since: Instant) -> Vec<Vi
 }
 
 fn check_status(world: &World, machine: &Machine, status: &Value) -> Vec<Violation> {
-    let problems = status["problems"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let problems = support::node::problems_in(status);
+    let problems = problems.iter().map(String::as_str);
     // Ignore reports of dropped writes: a program may have written during an outage, and the status rightly reports
     // that for some minutes.
     let problems =

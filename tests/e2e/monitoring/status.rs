@@ -30,7 +30,7 @@ fn wait_output(node: &Node, command: &str, fragment: &str) -> String {
 
 /// Returns the subjects of the problems of one kind in a status.
 fn subjects<'a>(status: &'a Value, kind: &str) -> Vec<&'a str> {
-    let problems = status["problem_details"].as_array().into_iter().flatten();
+    let problems = status["problems"].as_array().into_iter().flatten();
     problems.filter(|problem| problem["kind"] == kind).filter_map(|problem| problem["subject"].as_str()).collect()
 }
 
@@ -74,7 +74,8 @@ fn vanished_backend_is_named_until_it_returns() {
         assert_eq!(ask(node, "status").0, 3);
     }
     let (status, text) = ask(&site.lb, "status --json");
-    assert_eq!((status, &serde_json::from_str::<Value>(&text).unwrap()["problem_count"]), (3, &1.into()));
+    let problems = support::node::problems_in(&serde_json::from_str(&text).unwrap());
+    assert_eq!((status, problems.len()), (3, 1), "{text}");
     assert_eq!(rows(&site.lb), ["a ready", "c down"]);
     assert_eq!([ask(&site.lb, "apps").0, ask(&site.lb, "healthcheck").0], [0, 0]);
 

@@ -43,7 +43,7 @@ fn explain_names_the_values_and_no_answer_has_a_hash() {
     assert!(bare.contains("`strip-path` sends clients to /a/,"), "{bare}");
     assert!(admin.contains("now goes to") && !old.contains("`strip-path`"), "{admin} {old}");
     assert!(!old.contains("now goes to") && !bare.contains("now goes to"), "{old} {bare}");
-    assert_eq!(lb.json("/v1/apps")["apps"][0]["more_paths"][0], "/b");
+    assert_eq!(lb.json("/v1/apps")["apps"][0]["path"], serde_json::json!(["/a", "/b"]));
     lb.wait_problem(&["`clients` and `rate` of application shop", "0.0.0.0/0"]);
 
     assert!(lb.json("/v1/routing").to_string().contains("\"ann\""));

@@ -154,7 +154,7 @@ impl Shop {
 
     /// Waits until the status has this text, and returns how long the flood has lasted then.
     fn wait_named(&self, began: Instant, text: &str) -> Duration {
-        let status = || self.balancers[0].json("/v1/status")["problems"].to_string();
+        let status = || self.balancers[0].problems();
         eventually_within(Duration::from_mins(1), text, status, || status().contains(text).then(|| began.elapsed()))
     }
 }
@@ -194,7 +194,7 @@ fn requests_that_pile_up_are_named_with_the_keys_that_help() {
     flood(Http::One, &shop.addresses, 3, || {
         let took = shop.wait_named(began, "and the others pile up. What to do: set `connections`");
         promise::time("the status names requests that pile up", took, Duration::from_secs(40));
-        let status = shop.balancers[0].json("/v1/status")["problems"].to_string();
+        let status = shop.balancers[0].problems();
         assert!(!status.contains("is failing"), "{status}");
     });
 }
