@@ -36,19 +36,16 @@ pub struct StatusView {
     /// Numbers of members.
     pub members: MemberCountsView,
     /// This balancer and then the others that have not left. Empty on a backend.
-    #[serde(default)]
     pub balancers: Vec<BalancerView>,
     /// The floating IP address and the DNS names that the failover moves to ready balancers. Left out of the JSON if
     /// there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failover: Vec<FailoverReport>,
     /// The cluster keys of this node, the preferred one first. Empty if it runs without a key.
-    #[serde(default)]
     pub keys: Vec<KeyView>,
     /// The seed stores.
     pub seeds: Vec<StoreReport>,
     /// The configuration files.
-    #[serde(default)]
     pub config: ConfigReport,
     /// The listen ports; `None` unless this node is a proxy.
     pub listeners: Option<Vec<ListenReport>>,
@@ -59,14 +56,12 @@ pub struct StatusView {
     /// State of the generated configuration; `None` unless this node generates one.
     pub generate: Option<GenerateReport>,
     /// Offers that this balancer does not serve in full.
-    #[serde(default)]
     pub refused: Vec<RefusedView>,
     /// Number of routes that this balancer serves; `None` on a backend.
     pub routes: Option<usize>,
     /// How many backends this balancer reaches through the tunnel, and how many directly; `None` on a backend.
     pub traffic: Option<PathCountsView>,
     /// Routes without a ready backend.
-    #[serde(default)]
     pub empty_routes: Vec<RouteView>,
     /// The applications whose backends are all drained until `scrimp undrain`. Left out of the JSON if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -76,20 +71,16 @@ pub struct StatusView {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mixed_releases: Vec<String>,
     /// Routes whose backends are all suspected or down. Requests still go to them as a last resort.
-    #[serde(default)]
     pub last_resort_routes: Vec<RouteView>,
     /// Whether this is a balancer that knows backends, and each of them is gone or fails its health check.
-    #[serde(default)]
     pub all_backends_fail: bool,
     /// This node's own applications; `None` on a balancer.
     pub local_apps: Option<Vec<LocalAppView>>,
     /// The state of each backend list from service discovery. These backends do not run scrimp.
-    #[serde(default)]
     pub lists: Vec<ListReport>,
     /// The most important termination notice for this machine, and how the node reacts to it.
     pub notice: Option<String>,
     /// The programs that this backend runs.
-    #[serde(default)]
     pub programs: Vec<ProgramReport>,
     /// The version of the launcher (the parent process of the programs), if it still runs the version from before an
     /// upgrade. Left out of the JSON otherwise.
@@ -165,12 +156,10 @@ pub struct MemberCountsView {
     /// Active backends.
     pub backends: usize,
     /// Active members whose role is not known yet.
-    #[serde(default)]
     pub unknown: usize,
     /// Active members that are suspected, because they did not respond to another member's probe.
     pub suspect: usize,
     /// Members that do not respond to this node's probes. Members that have left do not count.
-    #[serde(default)]
     pub silent: usize,
     /// Members that went down within the last hour.
     pub down: usize,
@@ -193,7 +182,6 @@ pub struct KeyView {
     pub unheard: Vec<String>,
     /// How many certificates have a private key that is derived from an old cluster key, and so need that key until
     /// they are renewed. Always 0 for the current cluster key.
-    #[serde(default)]
     pub certificates: usize,
 }
 
@@ -207,7 +195,6 @@ pub struct RefusedView {
     /// Why the offer is not served in full.
     pub reason: String,
     /// A hint on how to fix it.
-    #[serde(default)]
     pub remedy: String,
 }
 
@@ -265,7 +252,6 @@ pub struct MemberView {
     /// `alive`, `suspect`, `down` or `left`.
     pub state: String,
     /// Result of this node's own probes: `answers`, `silent`, or `unknown` if the member is not probed.
-    #[serde(default)]
     pub reach: String,
     /// The shortest round-trip time of this node's probes to the member in the last minute, in microseconds. Left out
     /// of the JSON if there was none.
@@ -300,7 +286,6 @@ pub struct AppsView {
     /// Every distinct offer, sorted.
     pub apps: Vec<AppView>,
     /// The programs without applications, sorted. A backend knows only its own.
-    #[serde(default)]
     pub workers: Vec<WorkerView>,
 }
 
@@ -358,7 +343,6 @@ pub struct AppView {
     pub used_by: Option<Vec<String>>,
     /// Whether balancers serve the application on port 443 in addition to its listen port, because they have a
     /// certificate for it.
-    #[serde(default)]
     pub https: bool,
     /// Whether this balancer serves the maintenance page for the application. Left out of the JSON if not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -425,7 +409,6 @@ pub struct BackendView {
     pub recent_failures: Option<u64>,
     /// HTTP requests that ended with a server error: a 5xx from the backend, the equivalent gRPC status, or a 502 or
     /// 504 that the backend caused.
-    #[serde(default)]
     pub errors: u64,
     /// Server errors of the last minute. `None` if this node counts no requests, and for TCP and UDP.
     pub recent_errors: Option<u64>,
@@ -466,7 +449,6 @@ pub struct OverviewView {
     /// See [`StatusView::omitted_problems`].
     pub omitted_problems: usize,
     /// The certificates for clients. Empty on a backend.
-    #[serde(default)]
     pub certificates: Vec<CertificateReport>,
     /// See [`StatusView::failover`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -475,26 +457,20 @@ pub struct OverviewView {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub programs: Vec<ProgramReport>,
     /// See [`StatusView::maintenance`].
-    #[serde(default)]
     pub maintenance: Vec<String>,
     /// See [`ErrorsView::errors`].
-    #[serde(default)]
     pub errors: Vec<FailedRequest>,
     /// See [`ErrorsView::saved`].
-    #[serde(default)]
     pub saved: Vec<FailedRequest>,
     /// See [`ErrorsView::slow`].
-    #[serde(default)]
     pub slow: Vec<FailedRequest>,
     /// The applications and their backends.
     pub apps: Vec<AppView>,
     /// See [`AppsView::workers`].
-    #[serde(default)]
     pub workers: Vec<WorkerView>,
     /// The members of the cluster, as in `/v1/members`.
     pub members: Vec<MemberView>,
     /// The number of machines with active members. A balancer and a backend on the same machine count once.
-    #[serde(default)]
     pub machines: usize,
     /// Requests, errors and response times. In JSON, its fields are fields of the overview.
     #[serde(flatten)]
@@ -579,10 +555,8 @@ pub struct ErrorsView {
     /// The last 100 requests that a client saw fail since this process started, the oldest first.
     pub errors: Vec<FailedRequest>,
     /// The last 100 requests that failed at one backend, and then got a good response.
-    #[serde(default)]
     pub saved: Vec<FailedRequest>,
     /// The last 100 slow requests: they took 1 s or more, and their response was not a server error.
-    #[serde(default)]
     pub slow: Vec<FailedRequest>,
 }
 

@@ -39,7 +39,6 @@ pub(super) async fn members(args: &args::Show) -> Result<(), ExitReason> {
 #[derive(Serialize, Deserialize)]
 pub(super) struct AppsWithRouting {
     apps: Vec<AppView>,
-    #[serde(default)]
     workers: Vec<WorkerView>,
     /// The routes of a balancer. `None` on a backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -444,7 +444,6 @@ pub struct JoinReport {
     #[serde(skip)]
     pub misses_balancers: bool,
     /// The result of contacting each seed address while this node had not found another member.
-    #[serde(default)]
     pub contacts: Vec<ContactReport>,
     /// Maps each address at which a member has responded to a join request to the address that this member advertises.
     #[serde(skip)]
@@ -787,10 +786,8 @@ pub struct ConfigReport {
     /// Why the last reload was refused.
     pub error: Option<String>,
     /// Whether the configuration files that the last reload refused would also make a restart fail.
-    #[serde(default)]
     pub blocks_start: bool,
     /// The changed settings that only a restart applies.
-    #[serde(default)]
     pub needs_restart: Vec<String>,
     /// The configuration files, each with the content that was last applied.
     #[serde(skip)]
@@ -842,7 +839,6 @@ pub struct CertificateReport {
     pub no_redirect: Option<String>,
     /// Whether the certificate's private key is derived from an old cluster key. That cluster key must then stay in the
     /// key file until the certificate is renewed.
-    #[serde(default)]
     pub needs_old_key: bool,
     /// Why clients reject the certificate now or soon, or why a restart would fail. Set it with
     /// [`CertificateReport::set_problem`].
@@ -960,7 +956,6 @@ pub struct GenerateReport {
     #[serde(skip)]
     pub lacks_https: bool,
     /// Applications and sites that are not served although the newest configuration is in use.
-    #[serde(default)]
     pub warnings: Vec<Failure>,
     /// The backends to which nginx or HAProxy may connect directly, without scrimp's tunnel.
     #[serde(skip)]
