@@ -27,8 +27,8 @@ use super::seeds::seed_stores;
 use super::service::{Usage, ready_state, usage_by_backend};
 use super::view::{
     AppView, AppsView, BackendView, CacheView, HistoryView, KeyView, LocalAppView, MemberCountsView, MemberView,
-    MembersView, MemoryView, NodeView, OverviewView, PathCountsView, ReadinessView, RefusedView, RouteView, StatusView,
-    WorkerNodeView, WorkerView,
+    MembersView, MemoryView, NodeView, OverviewView, PathCountsView, ReadinessView, RefusedView, RouteView,
+    SettingsView, StatusView, WorkerNodeView, WorkerView,
 };
 use super::{Lifecycle, Sources, outliers, problems, readiness};
 
@@ -460,8 +460,8 @@ impl<'a> Context<'a> {
             since,
             weight: app.weight.get(),
             priority: 0,
-            policy: app.settings.policy.map(|policy| policy.as_str().to_owned()),
-            settings: app.settings.clone(),
+            release: app.settings.release.as_ref().map(ToString::to_string),
+            settings: SettingsView::new(&app.settings),
             active: u32::try_from(load(|load| load.active.load(Ordering::Relaxed).into())).unwrap_or(u32::MAX),
             requests: load(|load| load.requests.load(Ordering::Relaxed)),
             failures: load(|load| load.failures.load(Ordering::Relaxed)),

@@ -3,9 +3,9 @@
 //!
 //! States are plain strings, so that an older client can show the response of a newer node.
 
-use std::sync::Arc;
+mod settings;
 
-use scrimp_model::app::{AppSettings, Clients};
+use scrimp_model::app::Clients;
 use scrimp_model::certificate::ManagedSummary;
 use scrimp_model::pool::Snapshot;
 use scrimp_report::events::EventsView;
@@ -17,6 +17,8 @@ use scrimp_report::{
 };
 use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
+
+pub use self::settings::SettingsView;
 
 /// The response to `GET /v1/status`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -394,11 +396,12 @@ pub struct BackendView {
     /// Its priority: backends with a larger number are backups.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub priority: u16,
-    /// The load balancing policy that the backend requests. With `None`, the balancer's default applies.
-    pub policy: Option<String>,
-    /// All settings that it offers. Left out of the JSON if nothing is set.
-    #[serde(default, skip_serializing_if = "AppSettings::is_default")]
-    pub settings: Arc<AppSettings>,
+    /// The release that serves the application. Left out of the JSON if it has no name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<String>,
+    /// The settings that it offers. Left out of the JSON if nothing is set.
+    #[serde(default, skip_serializing_if = "SettingsView::is_empty")]
+    pub settings: SettingsView,
     /// Open requests and connections from this node to the backend. Always 0 if this node is a backend.
     pub active: u32,
     /// Requests and connections that this node has started.

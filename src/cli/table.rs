@@ -19,7 +19,7 @@ use scrimp_admin::view::{
     AppView, AppsView, BackendView, BalancerView, CacheView, ErrorsView, KeyView, MemberView, MembersView, StatusView,
     WorkerView,
 };
-use scrimp_model::name::{NodeName, Release};
+use scrimp_model::name::NodeName;
 use scrimp_model::tunnel::SOCKET_PORT;
 use scrimp_report::failed_requests::{FailedRequest, RequestOutcome};
 use scrimp_report::problem::ProblemView;
@@ -453,8 +453,8 @@ fn backends(backends: &[BackendView], now: SystemTime, width: usize) -> String {
     }
     let number_columns: Vec<usize> = (WEIGHT_COLUMN..table.rows.first().map_or(0, Vec::len)).collect();
 
-    if backends.iter().any(|backend| backend.settings.release.is_some()) {
-        let releases = backends.iter().map(|backend| backend.settings.release.as_ref().map_or("-", Release::as_str));
+    if backends.iter().any(|backend| backend.release.is_some()) {
+        let releases = backends.iter().map(|backend| backend.release.as_deref().unwrap_or("-"));
         for (row, cell) in table.rows.iter_mut().zip(["RELEASE"].into_iter().chain(releases)) {
             row.push(cell.into());
         }
@@ -863,8 +863,8 @@ mod tests {
             since: Some((now() - Duration::from_secs(12)).into()),
             weight: 100,
             priority: 0,
-            policy: None,
-            settings: std::sync::Arc::default(),
+            release: None,
+            settings: scrimp_admin::view::SettingsView::default(),
             active: 3,
             requests: 12_034,
             failures: 2,

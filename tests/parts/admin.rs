@@ -376,7 +376,7 @@ async fn apps_have_the_documented_json() {
     assert_eq!(
         web["backends"][0],
         json!({"node": "node-2", "address": "10.0.0.2:8080", "state": "ready", "reason": null, "since": since,
-               "weight": 100, "policy": null, "active": 3, "requests": 70, "failures": 2,
+               "weight": 100, "active": 3, "requests": 70, "failures": 2,
                "recent_failures": 2, "errors": 0, "recent_errors": 0, "via": "direct"})
     );
     assert_eq!(web["backends"][1]["state"], "suspected");

@@ -120,7 +120,7 @@ function readApp(routes, sites, context) {
     name,
     places: distinct(routes.map(placesOf)),
     nodes: distinct(backends.map((backend) => backend.node)),
-    releases: distinct(backends.map((backend) => backend.settings?.release)),
+    releases: distinct(backends.map((backend) => backend.release)),
     problems: context.overview.problems.filter(isNamed),
     errors: ownRequests(context.overview.errors),
     saved: ownRequests(context.overview.saved),

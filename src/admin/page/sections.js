@@ -186,8 +186,8 @@ function backendTable(app) {
   ];
 }
 
-function backendRows({ node, address, via, state, reason, settings, figures, history }, columns, tallest) {
-  const place = present([via === "tunnel" ? `${address} by tunnel` : address, settings?.release]).join(" · ");
+function backendRows({ node, address, via, state, reason, release, figures, history }, columns, tallest) {
+  const place = present([via === "tunnel" ? `${address} by tunnel` : address, release]).join(" · ");
   const number = ({ title, text, classOf }) =>
     html("td", { class: `number ${classOf?.(figures) ?? ""}`, "data-label": title }, figures ? text(figures) : NONE);
   const cells = present([

@@ -109,7 +109,7 @@ fn rows(view: &OverviewView, backends: &[(&AppView, &BackendView)]) -> Table {
         table.row([
             if is_first { &app.name } else { "" },
             &backend.node,
-            &with_release(&backend.state, backend.settings.release.as_ref()),
+            &with_release(&backend.state, backend.release.as_ref()),
             &number(traffic.map(|traffic| format!("{:.0}", traffic.rate))),
             &backend.active.to_string(),
             &number(traffic.map(|traffic| millis(traffic.p50_ms))),

@@ -1,7 +1,6 @@
 //! The settings of an application: how balancers treat its traffic.
 //!
-//! The configuration is parsed into one [`AppSettings`]. The offer, the pools, the JSON of the admin API and the
-//! variables of templates all carry that value as a whole.
+//! The configuration is parsed into one [`AppSettings`]. The offer and the pools carry that value as a whole.
 //!
 //! # Adding a setting
 //!
@@ -9,7 +8,8 @@
 //! rules can have the key.
 //!
 //! 1. **Field.** Add it to [`AppSettings`], or to [`Rule`] in `src/model/app/rules.rs` if it can differ by path. Its
-//!    default must mean "not set", and should be left out of JSON with `skip_serializing_if`.
+//!    default must mean "not set", and should be left out of JSON with `skip_serializing_if`. Show it to users in
+//!    `src/admin/view/settings.rs`.
 //! 2. **Gossip.** The compiler now demands an entry in that type's `fields`: an unused tag, the key, the protocols, and
 //!    whether it is required. The tags of `Rule::fields` must ascend. Generate mode needs nothing more: the templates
 //!    are frozen, so `scrimp status` reports the key as not applied, and a required key closes its application.
@@ -52,7 +52,7 @@ const DRAIN_GRACE: Duration = Duration::from_secs(3);
 
 /// The settings of an application. The default has nothing set.
 ///
-/// `Serialize` and `Deserialize` are for JSON and templates. Gossip uses tagged fields: see [`RawField`].
+/// `Serialize` and `Deserialize` are for the JSON of `/v1/routing`. Gossip uses tagged fields: see [`RawField`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppSettings {

@@ -169,7 +169,8 @@ fn apps_prints_table_or_json() {
         assert_eq!(keys(app), expected);
         let backend = &app["backends"][0];
         let expected =
-            "node address via state reason since weight policy active requests failures recent_failures errors recent_errors".split(' ');
+            "node address via state reason since weight active requests failures recent_failures errors recent_errors"
+                .split(' ');
         assert_eq!(keys(backend), expected.collect());
         assert_eq!(
             (&backend["node"], &backend["state"], &backend["reason"]),

@@ -91,7 +91,7 @@ fn render_prints_the_written_file_for_random_settings() {
     let apps = balancers[0].json("/v1/apps");
     let web = apps["apps"].as_array().unwrap().iter().find(|app| app["name"] == "web").unwrap();
     let settings = &web["backends"][0]["settings"];
-    assert!(settings["compress"] == true && settings["limits"]["connections"] == 30, "{settings}");
+    assert!(settings["compress"] == true && settings["connections"] == 30, "{settings}");
 }
 
 #[test]

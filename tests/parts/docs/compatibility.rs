@@ -5,7 +5,7 @@ use std::fs;
 use std::process::Command;
 
 use scrimp_admin::view::{
-    AppsView, DoneView, ErrorView, ErrorsView, ExplainView, MembersView, RevisionView, StatusView,
+    AppsView, DoneView, ErrorView, ErrorsView, ExplainView, MembersView, RevisionView, SettingsView, StatusView,
 };
 use scrimp_config::container_app;
 use scrimp_generate::Model;
@@ -31,6 +31,20 @@ const TEMPLATE_SAMPLE: [&str; 6] = [
     "mail:8084/tcp,listen=8002,domain=mail.example",
     "dns:8085/udp,listen=8003",
 ];
+/// Applications, as values of `--app`, that have each setting of `/v1/apps` except `files`. `USERS` stands for a file.
+const SETTINGS_SAMPLE: [&str; 3] = [
+    "shop:8080,domain=example.com,domain=www.example.com,path=/a,policy=hash,compress=true,connections=30,\
+     connection-bandwidth=1MB,bandwidth=2MB,buffer-requests=false,drain-grace=1s,canonical=example.com,\
+     strip-path=true,rewrite-location=false,dotfiles=deny,cache-ignore=_ga,smoke-test=/a/cart,client=private,rate=5/m,\
+     burst=2,users=USERS,challenge=true,max-body=1kB,response-timeout=7s,header=+A:b,request-header=C:d,\
+     rule=/a/admin,users=off,auth=auth.example.com,\
+     rule=/a/feed,exact=true,method=GET,users=off,\
+     rule=/a/gone,extension=php,respond=410,\
+     rule=/a/old,redirect=/new,\
+     rule=/a/shop,users=off,cache=10s,max-body=off",
+    "login:8081,domain=auth.example.com,auth-path=/verify",
+    "mail:8083/tcp,listen=25,proxy-protocol=v2",
+];
 /// The files that write the names of JSON fields as literals.
 const WRITERS: [&str; 2] = ["proxy/log/requests/line.rs", "alert/message.rs"];
 /// The calls that read a format.
@@ -48,15 +62,20 @@ fn is_name(word: &str) -> bool {
     !word.is_empty() && word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
 }
 
-/// Returns the path of each variable that a template gets for a cluster that uses every feature, such as
-/// `http[].servers[].names`.
-fn template_variables() -> Vec<String> {
+/// Parses values of `--app`, in which `USERS` stands for a file with the user ann.
+fn parse_apps(specs: &[&str]) -> Vec<App> {
     let directory = tempfile::tempdir().unwrap();
     let users = directory.path().join("users");
     fs::write(&users, format!("ann:$2b$10${}\n", "x".repeat(53))).unwrap();
 
     let parse = |spec: &&str| container_app(&spec.replace("USERS", users.to_str().unwrap())).unwrap().app;
-    let apps: Vec<App> = TEMPLATE_SAMPLE.iter().map(parse).collect();
+    specs.iter().map(parse).collect()
+}
+
+/// Returns the path of each variable that a template gets for a cluster that uses every feature, such as
+/// `http[].servers[].names`.
+fn template_variables() -> Vec<String> {
+    let apps = parse_apps(&TEMPLATE_SAMPLE);
     let pools = pools(vec![member(1, "192.0.2.1", apps.clone()), draining(member(2, "192.0.2.2", apps))]);
     let model = Model::new(&pools, &Environment::default()).unwrap();
 
@@ -176,4 +195,44 @@ fn format_of_the_admin_api_with_optional_fields() {
     check_json::<StatusView>("status-optional.json");
     check_json::<MembersView>("members-optional.json");
     check_json::<AppsView>("apps-optional.json");
+}
+
+/// Returns the `settings` that `/v1/apps` has for the applications of [`SETTINGS_SAMPLE`], merged into one object.
+fn sample_settings() -> Value {
+    // `parse_apps` reads the labels of containers, which cannot have `files`.
+    let mut apps = parse_apps(&SETTINGS_SAMPLE);
+    apps[0].settings_mut().serves_files = true;
+
+    let mut merged = serde_json::Map::new();
+    for app in apps {
+        let Value::Object(fields) = json!(SettingsView::new(&app.settings)) else { panic!("settings are no object") };
+        merged.extend(fields);
+    }
+    merged.into()
+}
+
+#[test]
+fn settings_in_json_have_the_values_of_the_configuration() {
+    let fixture = fs::read(repository("tests/fixtures/formats/apps-optional.json")).unwrap();
+    let fixture: Value = serde_json::from_slice(&fixture).unwrap();
+    assert_eq!(sample_settings(), fixture["apps"][0]["backends"][0]["settings"]);
+}
+
+#[test]
+fn each_field_of_settings_in_json_is_a_setting() {
+    let mut paths = Vec::new();
+    collect_paths(&sample_settings(), "app", &mut paths);
+
+    // The fields of `headers` and `request_headers` are the user's own header names.
+    paths.retain(|path| !path.contains("headers."));
+    assert!(paths.len() > 30, "{paths:?}");
+
+    let keys = reference::parser_keys();
+    let is_setting = |path: &str| {
+        let without_unit = path.trim_end_matches("_ms").trim_end_matches("_bytes");
+        let key = without_unit.replace("[]", "").replace('_', "-");
+        !path.contains('-') && keys.contains(&key)
+    };
+    let unknown = paths.iter().filter(|path| !is_setting(path));
+    assert_none(unknown.map(|path| format!("give {path} the name of its setting")));
 }

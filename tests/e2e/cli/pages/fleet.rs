@@ -71,7 +71,7 @@ fn script_deploys_to_two_backends_and_to_a_replacement() {
         BACKENDS.map(|(node, _)| serde_json::json!({"node": node, "state": "running", "release": release.trim()}));
     assert_eq!(view["workers"], serde_json::json!([{"name": "jobs", "nodes": nodes}]));
     let files = view["apps"].as_array().unwrap().iter().find(|app| app["name"] == "shop-static").unwrap();
-    assert_eq!(files["backends"][0]["settings"]["release"], release.trim());
+    assert_eq!(files["backends"][0]["release"], release.trim());
     for (_, address) in BACKENDS {
         let began = Instant::now();
         let output = lab.run("laptop", &format!("HOSTS=root@{address} sh deploy shop"));
