@@ -326,7 +326,7 @@ fn backups(model: &Model, is_http: bool) -> impl Iterator<Item = Failure> {
 
 /// Returns a warning if the pool has `buffer-requests = true`. `reason` says why its bodies are not buffered.
 fn buffering(pool: &PoolModel, reason: &str) -> Option<Failure> {
-    (pool.settings.settings.buffer_requests == Some(true)).then(|| {
+    (pool.settings.buffer_requests == Some(true)).then(|| {
         Failure::new(
             format!("buffer-requests of application {} does not hold: {reason}", pool.app),
             "use lb.mode = \"proxy\"",

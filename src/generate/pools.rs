@@ -60,12 +60,14 @@ pub struct PoolModel {
 /// UDP port and server name that leads to the pool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct SettingsModel {
-    /// All settings of the application. They are all unset if no backend is ready.
-    pub settings: Arc<AppSettings>,
-    /// Short for `settings.compress`.
+    /// The setting `compress`.
     pub compress: bool,
-    /// Short for `settings.limits.connection_bandwidth`, in bytes per second. 0 means no limit.
+    /// The setting `connection-bandwidth`, in bytes per second. 0 means no limit.
     pub connection_bandwidth: u64,
+    /// The setting `buffer-requests`. `None` if it is not set.
+    pub buffer_requests: Option<bool>,
+    /// Whether a backend serves a directory (`files`).
+    pub serves_files: bool,
     /// The pool's name and its client allowlist, for templates that enforce the setting `clients`.
     pub access: Access,
     /// The settings that can differ by path. The first rule that matches a request applies.
@@ -89,9 +91,14 @@ pub struct Access {
 }
 
 impl SettingsModel {
-    pub(super) fn new(settings: Arc<AppSettings>) -> Self {
-        let connection_bandwidth = settings.limits.connection_bandwidth.map_or(0, NonZeroU64::get);
-        Self { compress: settings.compress, connection_bandwidth, settings, ..Self::default() }
+    pub(super) fn new(settings: &AppSettings) -> Self {
+        Self {
+            compress: settings.compress,
+            connection_bandwidth: settings.limits.connection_bandwidth.map_or(0, NonZeroU64::get),
+            buffer_requests: settings.buffer_requests,
+            serves_files: settings.serves_files,
+            ..Self::default()
+        }
     }
 }
 
@@ -360,7 +367,7 @@ fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> Po
         zone_kib: 64 + backends.len(),
         backends,
         left_out,
-        settings: SettingsModel { access, ..SettingsModel::new(Arc::clone(&route.pool.settings)) },
+        settings: SettingsModel { access, ..SettingsModel::new(&route.pool.settings) },
         clients: Vec::new(),
         bandwidth: bandwidth_shares.min().map_or(0, NonZeroU64::get),
     }

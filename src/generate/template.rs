@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::io::Write;
 use std::num::NonZeroU64;
-use std::sync::Arc;
 
 use scrimp_model::Failure;
 use scrimp_model::app::Transport;
@@ -323,8 +322,8 @@ impl Model {
 
 fn sample_settings(pool: &str) -> SettingsModel {
     let limits = AppLimits { connection_bandwidth: NonZeroU64::new(1_000_000), ..AppLimits::default() };
-    let settings = Arc::new(AppSettings { compress: true, limits, ..AppSettings::default() });
-    SettingsModel { access: Access { pool: pool.to_owned(), ..Access::default() }, ..SettingsModel::new(settings) }
+    let settings = AppSettings { compress: true, limits, ..AppSettings::default() };
+    SettingsModel { access: Access { pool: pool.to_owned(), ..Access::default() }, ..SettingsModel::new(&settings) }
 }
 
 fn sample_pool(name: &str, transport: Transport, protocol: &'static str) -> PoolModel {

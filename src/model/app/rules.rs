@@ -130,8 +130,7 @@ pub struct Rule {
     /// inherited only together with it. The default is [`Rate::count`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub burst: Option<NonZeroU32>,
-    /// The clients that may use the path. It is serialized even if it is `None`, because templates read
-    /// `settings.root.clients`.
+    /// The clients that may use the path.
     #[serde(default)]
     pub clients: Option<Clients>,
     /// The users who may log in.

@@ -95,11 +95,7 @@ fn collect_paths(value: &Value, parent: &str, paths: &mut Vec<String>) {
         Value::Object(fields) => {
             for (name, field) in fields {
                 let path = if parent.is_empty() { name.clone() } else { format!("{parent}.{name}") };
-
-                // `settings` is the object that `/v1/apps` has too, so the fixtures of the admin API cover its fields.
-                if name != "settings" {
-                    collect_paths(field, &path, paths);
-                }
+                collect_paths(field, &path, paths);
                 paths.push(path);
             }
         }
