@@ -228,7 +228,7 @@ mod tests {
         let error = "cannot read it".to_owned();
         let problem = |loaded: &Chain, chain: Result<&Chain, &String>, after: u32| {
             let report = report(file, loaded, chain, SystemTime::now() + DAY * after);
-            Some(report.problem? + &report.remedy.map(|remedy| format!(": {remedy}")).unwrap_or_default())
+            Some(report.problem? + &report.fix.map(|fix| format!(": {fix}")).unwrap_or_default())
         };
         let long = chain(60);
         let short = chain(13);

@@ -195,7 +195,7 @@ mod tests {
         let member = Member {
             name: Some("web".parse().unwrap()),
             role: Some(Role::Backend),
-            reach: Reach::Answers,
+            reach: Reach::Responds,
             pass,
             offer: Some(Arc::new(Offer::new(apps))),
             ..Member::new(id, ([10, 0, 0, 1], 7377).into())

@@ -226,7 +226,7 @@ mod tests {
         let mut report = CertificateReport { names: vec![name().to_string()], ..CertificateReport::default() };
         redirects.explain(&mut report);
         assert!(report.problem.unwrap().ends_with("port 443 is closed"));
-        assert_eq!(report.remedy.as_deref(), Some("open it"));
+        assert_eq!(report.fix.as_deref(), Some("open it"));
 
         assert_eq!(check(&mut redirects, TlsCheck::Secure), 1);
         assert_eq!(check(&mut redirects, closed()), 1, "one failure changes nothing");

@@ -147,7 +147,7 @@ pub(super) fn explain(sources: &Sources, method: &str, target: &Target) -> Optio
     match decide(&pools, target, serves_tls) {
         Verdict::Pool(pool) => {
             view.app = Some(pool.app.to_string());
-            view.answer = served(&pools, target, &pool);
+            view.summary = served(&pools, target, &pool);
             view.backends = backends(&show::apps(sources).apps, &pools, target, &pool);
 
             let next = next_backend(&pool);
@@ -165,15 +165,15 @@ pub(super) fn explain(sources: &Sources, method: &str, target: &Target) -> Optio
             }
         }
         Verdict::Redirect => {
-            view.answer = format!("{target}: clients are sent to https://{}{}", target.host, target.path);
+            view.summary = format!("{target}: clients are sent to https://{}{}", target.host, target.path);
         }
         Verdict::UnclearPath => {
-            view.answer = format!(
+            view.summary = format!(
                 "{target}: a request gets 400, because other servers could read this path as one of another application or rule"
             );
         }
         Verdict::NoRoute | Verdict::NoHttp => {
-            view.answer = not_served(&pools, target, &certificates, serves_tls);
+            view.summary = not_served(&pools, target, &certificates, serves_tls);
             view.notes.extend(nearest(&pools, target));
         }
     }
@@ -203,7 +203,7 @@ fn add_port_problem(view: &mut ExplainView, listeners: &[ListenReport], target: 
     } else {
         format!("requests for {target} arrive here only at {}: {error}", report.hosts())
     };
-    view.notes.insert(0, std::mem::replace(&mut view.answer, problem));
+    view.notes.insert(0, std::mem::replace(&mut view.summary, problem));
 }
 
 /// Whether this balancer listens on port 443, which another program may occupy. In generate mode this is assumed,

@@ -295,7 +295,7 @@ fn keys(sources: &Sources) -> Family {
 
 fn reach(sources: &Sources) -> Family {
     let roster = sources.roster.get();
-    let samples = [Reach::Unknown, Reach::Answers, Reach::Silent].map(|reach| {
+    let samples = [Reach::Unknown, Reach::Responds, Reach::Silent].map(|reach| {
         let others = roster.members.iter().filter(|member| member.state != MemberState::Left && member.id != roster.me);
         let found = others.filter(|member| member.reach == reach);
         (vec![("reach", reach.as_str().to_owned())], count(found.count()))
@@ -597,7 +597,7 @@ fn http(of: &ProxyCounters) -> Vec<Family> {
         counters("scrimp_http_responses", "HTTP responses of backends and of the balancer", "class", responses),
         counters("scrimp_http_errors", "HTTP responses that the balancer made itself", "reason", errors),
         counters(
-            "scrimp_http_rule_answers",
+            "scrimp_http_rule_responses",
             "HTTP requests that a setting of their application refused or redirected",
             "step",
             rule_responses,
@@ -691,13 +691,13 @@ fn own_certificates(sources: &Sources) -> Option<Vec<Family>> {
 
     let state = |one: &CertificateReport| match one.state {
         CertificateState::NotRenewed { .. } if one.problem.is_some() => Some("overdue"),
-        CertificateState::Held { .. } | CertificateState::NotRenewed { .. } => Some("held"),
+        CertificateState::Issued { .. } | CertificateState::NotRenewed { .. } => Some("issued"),
         CertificateState::Overdue { .. } => Some("overdue"),
         CertificateState::Failed { .. } => Some("failed"),
         CertificateState::Waiting { .. } => Some("waiting"),
         CertificateState::File | CertificateState::LeftOut { .. } => None,
     };
-    let states = ["held", "overdue", "failed", "waiting"].map(|word| {
+    let states = ["issued", "overdue", "failed", "waiting"].map(|word| {
         let found = reports.iter().filter(|one| state(one) == Some(word)).count();
         (vec![("state", word.to_owned())], count(found))
     });

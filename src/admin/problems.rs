@@ -639,7 +639,7 @@ mod tests {
 
     /// Returns a cluster of one balancer and one backend.
     fn roster() -> Roster {
-        Roster::of_one(([10, 0, 0, 1], 8080).into(), Protocol::Http, port(), Reach::Answers)
+        Roster::of_one(([10, 0, 0, 1], 8080).into(), Protocol::Http, port(), Reach::Responds)
     }
 
     fn store() -> StoreReport {

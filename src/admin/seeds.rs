@@ -28,7 +28,7 @@ pub(super) fn seed_stores(report: &SeedReport, join: &JoinReport, roster: &Roste
         let contact = if store.addresses.iter().all(is_own) {
             Contact::Itself
         } else if store.addresses.iter().any(|address| !is_own(address) && has_responded(address)) {
-            Contact::Answered
+            Contact::Responded
         } else {
             store.last_ok = None;
             Contact::Silent

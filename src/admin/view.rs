@@ -197,7 +197,7 @@ pub struct RefusedView {
     /// Why the offer is not served in full.
     pub reason: String,
     /// A hint on how to fix it.
-    pub remedy: String,
+    pub fix: String,
 }
 
 /// Identifies a route in the status, such as one without a healthy backend.
@@ -253,7 +253,7 @@ pub struct MemberView {
     pub version: Option<String>,
     /// `alive`, `suspect`, `down` or `left`.
     pub state: String,
-    /// Result of this node's own probes: `answers`, `silent`, or `unknown` if the member is not probed.
+    /// Result of this node's own probes: `responds`, `silent`, or `unknown` if the member is not probed.
     pub reach: String,
     /// The shortest round-trip time of this node's probes to the member in the last minute, in microseconds. Left out
     /// of the JSON if there was none.
@@ -567,7 +567,7 @@ pub struct ErrorsView {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExplainView {
     /// The main sentence, which says what happens to a request for the URL.
-    pub answer: String,
+    pub summary: String,
     /// The host in the URL.
     pub host: String,
     /// The port to which a request goes.

@@ -79,7 +79,7 @@ pub(crate) fn collect(
     }
 
     for report in certificates {
-        let is_held = matches!(report.state, CertificateState::Held { .. } | CertificateState::NotRenewed { .. });
+        let is_held = matches!(report.state, CertificateState::Issued { .. } | CertificateState::NotRenewed { .. });
         let evidence = if is_held { Evidence::Seen } else { Evidence::Missing };
         all.insert(Awaited::Certificate(report.names.join(", ").into()), evidence);
     }

@@ -88,7 +88,7 @@ fn balancer_at(ip: IpAddr, members: &MembersView) -> Option<String> {
 
     let failure = |member: &MemberView| match (member.state.as_str(), member.reach.as_str()) {
         ("left", _) => Some("has left the cluster"),
-        (_, "answers") => None,
+        (_, "responds") => None,
         ("down", _) => Some("is down"),
         (_, "silent") => Some("does not respond"),
         _ => None,

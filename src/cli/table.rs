@@ -329,7 +329,7 @@ fn key_line(key: &KeyView, is_first: bool, count: usize, width: usize) -> String
 /// otherwise the readiness of a reachable balancer.
 fn state(member: &MemberView) -> String {
     match (member.state.as_str(), member.reach.as_str()) {
-        (state @ ("alive" | "suspect"), reach @ "silent") | (state @ "down", reach @ "answers") => {
+        (state @ ("alive" | "suspect"), reach @ "silent") | (state @ "down", reach @ "responds") => {
             format!("{state}, {reach}")
         }
         (state, _) => match member.readiness.ready {
@@ -587,7 +587,7 @@ fn certificate_line(certificate: &CertificateReport, now: SystemTime, width: usi
         CertificateState::Waiting { reason } | CertificateState::Failed { reason } => {
             format!("{names}: none yet: {reason}")
         }
-        CertificateState::Held { renews } | CertificateState::Overdue { renews } => {
+        CertificateState::Issued { renews } | CertificateState::Overdue { renews } => {
             let renews = format!("{end}, renews {:.10}", renews.to_string());
             match &certificate.no_redirect {
                 Some(reason) if certificate.problem.is_none() => {
@@ -820,7 +820,7 @@ mod tests {
             address: "10.0.0.2:7377".into(),
             version: Some("0.1.0".into()),
             state: "alive".into(),
-            reach: "answers".into(),
+            reach: "responds".into(),
             rtt_us: None,
             readiness: scrimp_admin::view::ReadinessView::default(),
             since: (now() - Duration::from_secs(7500)).into(),
@@ -883,11 +883,11 @@ mod tests {
         };
 
         let mut view = MembersView { cluster: "default".into(), members: Vec::new() };
-        view.members = vec![seen("a", "suspect", "silent"), seen("b", "down", "answers"), seen("c", "down", "silent")];
+        view.members = vec![seen("a", "suspect", "silent"), seen("b", "down", "responds"), seen("c", "down", "silent")];
         insta::assert_snapshot!(members(&view, now(), 100), @"
         NODE  ROLE     ADDRESS        STATE            SINCE          VERSION  APPS
         a     backend  10.0.0.2:7377  suspect, silent  2 h 5 min ago  0.1.0    -
-        b     backend  10.0.0.2:7377  down, answers    2 h 5 min ago  0.1.0    -
+        b     backend  10.0.0.2:7377  down, responds   2 h 5 min ago  0.1.0    -
         c     backend  10.0.0.2:7377  down             2 h 5 min ago  0.1.0    -
         ");
 

@@ -469,7 +469,7 @@ mod tests {
     #[test]
     fn node_with_many_ports_does_not_occupy_all_probes() {
         let mut roster =
-            Roster::of_one(([10, 0, 0, 1], 8080).into(), Protocol::Tcp, Port::new(8081).unwrap(), Reach::Answers);
+            Roster::of_one(([10, 0, 0, 1], 8080).into(), Protocol::Tcp, Port::new(8081).unwrap(), Reach::Responds);
         let honest = roster.members[1].clone();
         let (app, state) = honest.offer.as_ref().unwrap().apps[0].clone();
         let at = |port| {
@@ -497,7 +497,7 @@ mod tests {
 
     #[test]
     fn silent_endpoint_is_tested_at_once_and_again_and_again() {
-        let mut bench = Bench::new(Protocol::Http, Reach::Answers);
+        let mut bench = Bench::new(Protocol::Http, Reach::Responds);
         assert_eq!(bench.run(SECOND * 9, Duration::ZERO, None), [0, 4000, 8000]);
         assert_eq!(bench.failure(), None);
 
@@ -523,7 +523,7 @@ mod tests {
 
     #[test]
     fn endpoint_that_cannot_be_reached_for_two_seconds_is_reported() {
-        let mut bench = Bench::new(Protocol::Http, Reach::Answers);
+        let mut bench = Bench::new(Protocol::Http, Reach::Responds);
         bench.run(SECOND * 2, Duration::ZERO, REFUSED);
         assert_eq!(bench.failure(), None, "the application may be restarting");
         bench.run(SECOND, Duration::ZERO, REFUSED);
@@ -536,7 +536,7 @@ mod tests {
 
         // One timed-out probe is enough to suspect the backend. A single lost packet cannot cause it, because TCP
         // retransmits after 1 s, before the probe's timeout.
-        let mut bench = Bench::new(Protocol::Http, Reach::Answers);
+        let mut bench = Bench::new(Protocol::Http, Reach::Responds);
         assert_eq!(bench.run(SECOND, CONNECT_PROBE_TIMEOUT, Some(io::ErrorKind::TimedOut)), [0]);
         assert_eq!(bench.failure(), Some(ConnectFailure::NoAnswer));
     }
@@ -545,7 +545,7 @@ mod tests {
         /// Creates a test balancer that learns of waiting requests only from the kernel's socket statistics, as for TCP
         /// applications or in generate mode. Its first probe has the result `first`.
         fn by_kernel(protocol: Protocol, is_generating: bool, first: TestResult) -> Self {
-            let mut bench = Self::new(protocol, Reach::Answers);
+            let mut bench = Self::new(protocol, Reach::Responds);
             bench.probes.is_generating = is_generating;
             let (key, request) = bench.probes.start_due(&bench.pools, PROBES_MAX, bench.now).remove(0);
             assert!(request.is_some(), "its reaction is learned when it is new");
@@ -656,12 +656,12 @@ mod tests {
 
     #[test]
     fn only_reachable_tcp_endpoints_are_tested() {
-        for (protocol, reach) in [(Protocol::Udp, Reach::Answers), (Protocol::Http, Reach::Silent)] {
+        for (protocol, reach) in [(Protocol::Udp, Reach::Responds), (Protocol::Http, Reach::Silent)] {
             assert_eq!(Bench::new(protocol, reach).run(SECOND * 9, Duration::ZERO, REFUSED), Vec::<u128>::new());
         }
 
         // A local error of the balancer does not mark the backend as failed.
-        let mut bench = Bench::new(Protocol::Http, Reach::Answers);
+        let mut bench = Bench::new(Protocol::Http, Reach::Responds);
         bench.run(SECOND * 9, Duration::ZERO, Some(io::ErrorKind::AddrNotAvailable));
         assert_eq!(bench.failure(), None);
     }

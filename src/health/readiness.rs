@@ -492,7 +492,7 @@ pub(crate) mod tests {
             name: name.parse().unwrap(),
             address: ([10, 0, 0, 2], 7377).into(),
             membership: MemberState::Alive,
-            reach: Reach::Answers,
+            reach: Reach::Responds,
             is_stopping: false,
             state: Some(Arc::new(BalancerState { readiness: Readiness::Ready, ..BalancerState::default() })),
         }
@@ -672,7 +672,7 @@ pub(crate) mod tests {
 
     #[test]
     fn local_application_at_port_443_closes_https() {
-        let roster = Roster::of_one(([10, 0, 0, 1], 443).into(), Protocol::Http, HTTP_PORT, Reach::Answers);
+        let roster = Roster::of_one(([10, 0, 0, 1], 443).into(), Protocol::Http, HTTP_PORT, Reach::Responds);
         let mut inputs = PoolInputs::default();
         inputs.machine.addresses.push([10, 0, 0, 1].into());
         let pools = Pools::default().next(&roster, &inputs, at(0));
@@ -688,7 +688,7 @@ pub(crate) mod tests {
             let roster = Roster::of_one(([10, 0, 0, 1], 8080).into(), Protocol::Http, Port::new(80).unwrap(), reach);
             reaches_backend(&Pools::default().next(&roster, &PoolInputs::default(), at(0)))
         };
-        assert!(reaches(Reach::Answers) && !reaches(Reach::Silent) && !reaches_backend(&Pools::default()));
+        assert!(reaches(Reach::Responds) && !reaches(Reach::Silent) && !reaches_backend(&Pools::default()));
     }
 
     #[test]
@@ -696,7 +696,7 @@ pub(crate) mod tests {
         for (protocol, is_listed, expected) in
             [(Protocol::Http, true, true), (Protocol::Udp, false, true), (Protocol::Udp, true, false)]
         {
-            let roster = Roster::of_one(([10, 0, 0, 1], 8080).into(), protocol, HTTP_PORT, Reach::Answers);
+            let roster = Roster::of_one(([10, 0, 0, 1], 8080).into(), protocol, HTTP_PORT, Reach::Responds);
             let mut pools = Pools::default().next(&roster, &PoolInputs::default(), at(0));
             pools.endpoints.values_mut().for_each(|one| one.condition.reason = HealthReason::CheckTimesOut);
 

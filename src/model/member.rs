@@ -93,7 +93,7 @@ pub enum Reach {
     #[default]
     Unknown,
     /// The member responds to this node.
-    Answers,
+    Responds,
     /// The member has not responded to this node for more than one second.
     Silent,
 }
@@ -104,7 +104,7 @@ impl Reach {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Unknown => "unknown",
-            Self::Answers => "answers",
+            Self::Responds => "responds",
             Self::Silent => "silent",
         }
     }
@@ -187,7 +187,7 @@ impl Member {
     /// Whether the member is active, or responds to this node although the gossip reports it as down.
     #[must_use]
     pub fn is_running(&self) -> bool {
-        self.state.is_active() || (self.state == MemberState::Down && self.reach == Reach::Answers)
+        self.state.is_active() || (self.state == MemberState::Down && self.reach == Reach::Responds)
     }
 
     /// Whether the member's credential allows only certain domains. Such a backend is not trusted with the sites of
@@ -228,7 +228,7 @@ impl Roster {
         let own = self.this_node().map(|me| me.address.ip());
         self.members.iter().any(|member| {
             member.role == Some(Role::Backend)
-                && member.reach == Reach::Answers
+                && member.reach == Reach::Responds
                 && member.state != MemberState::Left
                 && Some(member.address.ip()) != own
         })
@@ -302,7 +302,7 @@ mod tests {
     #[test]
     fn remote_backend_must_answer_at_another_address() {
         for (last, reach, expected) in
-            [(1, Reach::Answers, true), (1, Reach::Silent, false), (99, Reach::Answers, false)]
+            [(1, Reach::Responds, true), (1, Reach::Silent, false), (99, Reach::Responds, false)]
         {
             let roster = Roster::of_one(([10, 0, 0, last], 80).into(), Protocol::Http, Port::new(80).unwrap(), reach);
             assert_eq!(roster.reaches_remote_backend(), expected);
@@ -326,10 +326,10 @@ mod tests {
             (vec![run(Down, 1)], Some(1)),
             (vec![run(Left, 1)], None),
             (vec![run(Suspect, 1)], None),
-            (vec![Member { reach: Reach::Answers, ..run(Down, 1) }], None),
+            (vec![Member { reach: Reach::Responds, ..run(Down, 1) }], None),
             (vec![run(Down, 2), run(Alive, 1)], None),
             (vec![run(Down, 1), run(Left, 2)], None),
-            (vec![run(Down, 2), Member { reach: Reach::Answers, ..run(Left, 1) }], Some(2)),
+            (vec![run(Down, 2), Member { reach: Reach::Responds, ..run(Left, 1) }], Some(2)),
             (vec![run(Down, 1), run(Down, 2)], Some(2)),
             (vec![run(Down, 1), Member { role: Some(Role::Balancer), ..run(Alive, 2) }], Some(1)),
         ] {

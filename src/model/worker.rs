@@ -87,7 +87,7 @@ impl Roster {
             for worker in &offer.workers {
                 let state = match member.state {
                     MemberState::Left => WorkerState::Left,
-                    MemberState::Down if member.reach != Reach::Answers => WorkerState::Down,
+                    MemberState::Down if member.reach != Reach::Responds => WorkerState::Down,
                     _ if worker.is_failing => WorkerState::Failing,
                     _ => WorkerState::Running,
                 };

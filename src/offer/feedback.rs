@@ -336,7 +336,7 @@ mod tests {
             let port = |number| Port::new(number).unwrap();
             let app = |number| App::new("web".parse().unwrap(), Protocol::Http, port(number), port(80));
 
-            let mut roster = Roster::of_one(([10, 0, 0, 2], 8080).into(), Protocol::Http, port(80), Reach::Answers);
+            let mut roster = Roster::of_one(([10, 0, 0, 2], 8080).into(), Protocol::Http, port(80), Reach::Responds);
             let backend = &mut roster.members[1];
             backend.offer =
                 Some(Arc::new(Offer::new(vec![(app(8080), AppState::Draining), (app(8081), AppState::Ready)])));

@@ -186,7 +186,7 @@ fn member(app: &App, ip: IpAddr, check: Option<&LocalAppReport>) -> Member {
     (app.name.as_str(), ip, app.port).hash(&mut hasher);
 
     let (reach, state) = match check {
-        Some(check) if matches!(check.state, AppState::Ready | AppState::Busy) => (Reach::Answers, check.state),
+        Some(check) if matches!(check.state, AppState::Ready | AppState::Busy) => (Reach::Responds, check.state),
         Some(check) if check.reason.is_some() => (Reach::Silent, AppState::Ready),
         // The backend's first health check has not finished yet, so its reachability is unknown.
         _ => (Reach::Unknown, AppState::Ready),

@@ -388,7 +388,7 @@ mod tests {
     #[test]
     fn changing_backend_purges_no_stale_page_of_another() {
         let roster =
-            Roster::of_one(([10, 0, 0, 1], 8080).into(), Protocol::Http, Port::new(80).unwrap(), Reach::Answers);
+            Roster::of_one(([10, 0, 0, 1], 8080).into(), Protocol::Http, Port::new(80).unwrap(), Reach::Responds);
         let pools = Pools::default().next(&roster, &PoolInputs::default(), Instant::now().into());
         let stale_source = |key: &str| {
             let backend =

@@ -346,7 +346,7 @@ mod tests {
     fn invited_backend_is_no_member_for_clients_until_the_removals_are_loaded() {
         let address = "10.0.0.2:80".parse().unwrap();
         let pass = Pass { permissions: Permissions::default(), ..Pass::clone(&scrimp_model::testing::backend().pass) };
-        let mut roster = Roster::of_one(address, Protocol::Tcp, Port::MIN, Reach::Answers);
+        let mut roster = Roster::of_one(address, Protocol::Tcp, Port::MIN, Reach::Responds);
         roster.members[1].pass = Some(Arc::new(pass));
 
         for is_known in [false, true] {

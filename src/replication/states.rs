@@ -77,7 +77,7 @@ impl Copies {
             copies.retain(|node, fetched| {
                 let member = roster.members.iter().find(|member| member.id == *node);
                 let is_responding =
-                    member.is_some_and(|member| member.state.is_active() && member.reach == Reach::Answers);
+                    member.is_some_and(|member| member.state.is_active() && member.reach == Reach::Responds);
                 if !is_responding {
                     fetched.failures = 0;
                 }

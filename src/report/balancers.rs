@@ -187,7 +187,7 @@ impl OtherBalancer {
     pub fn is_present(&self) -> bool {
         match (self.membership, self.reach) {
             (MemberState::Left, _) | (_, Reach::Silent) => false,
-            (_, Reach::Answers) => true,
+            (_, Reach::Responds) => true,
             (membership, Reach::Unknown) => membership.is_active(),
         }
     }

@@ -400,7 +400,7 @@ pub enum Contact {
     /// The address leads to this node.
     Itself,
     /// Another node has responded at the address.
-    Answered,
+    Responded,
     /// No node has responded at the address, or the node there is down or has left.
     Silent,
 }
@@ -411,7 +411,7 @@ impl Contact {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Itself => "this node itself",
-            Self::Answered => "has responded",
+            Self::Responded => "has responded",
             Self::Silent => "no response from there",
         }
     }
@@ -845,19 +845,19 @@ pub struct CertificateReport {
     pub problem: Option<String>,
     /// A hint on how to fix the problem.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub remedy: Option<String>,
+    pub fix: Option<String>,
 }
 
 impl CertificateReport {
     /// Sets the certificate's problem and a hint on how to fix it. Also changes the state `Waiting` to `Failed`, and
-    /// `Held` to `Overdue`.
-    pub fn set_problem(&mut self, text: String, remedy: Option<String>) {
+    /// `Issued` to `Overdue`.
+    pub fn set_problem(&mut self, text: String, fix: Option<String>) {
         self.problem = Some(text);
-        self.remedy = remedy;
+        self.fix = fix;
 
         self.state = match std::mem::take(&mut self.state) {
             CertificateState::Waiting { reason } => CertificateState::Failed { reason },
-            CertificateState::Held { renews } => CertificateState::Overdue { renews },
+            CertificateState::Issued { renews } => CertificateState::Overdue { renews },
             other => other,
         };
     }
@@ -868,8 +868,8 @@ impl CertificateReport {
     pub fn to_problem(&self) -> Option<Problem> {
         let subject = if self.state == CertificateState::File { self.file.clone() } else { self.names.join(", ") };
         let problem = Problem::new(subject, self.problem.as_ref()?);
-        Some(match &self.remedy {
-            Some(remedy) => problem.with_remedy(remedy),
+        Some(match &self.fix {
+            Some(fix) => problem.with_remedy(fix),
             None => problem,
         })
     }
@@ -901,7 +901,7 @@ pub enum CertificateState {
         reason: String,
     },
     /// The domain has a certificate from ACME, and no problem is reported for it.
-    Held {
+    Issued {
         /// When it is renewed.
         renews: Time,
     },
@@ -924,7 +924,7 @@ impl CertificateState {
     pub fn why_missing(&self) -> Option<&str> {
         match self {
             Self::LeftOut { reason } | Self::Waiting { reason } | Self::Failed { reason } => Some(reason),
-            Self::File | Self::Held { .. } | Self::Overdue { .. } | Self::NotRenewed { .. } => None,
+            Self::File | Self::Issued { .. } | Self::Overdue { .. } | Self::NotRenewed { .. } => None,
         }
     }
 
@@ -932,7 +932,7 @@ impl CertificateState {
     #[must_use]
     pub fn renews(&self) -> Option<Time> {
         match self {
-            Self::Held { renews } | Self::Overdue { renews } => Some(*renews),
+            Self::Issued { renews } | Self::Overdue { renews } => Some(*renews),
             _ => None,
         }
     }

@@ -285,14 +285,14 @@ pub struct ProblemView {
     /// The description of the problem.
     pub text: String,
     /// A hint on how to fix the problem. `None` if none is known.
-    pub remedy: Option<String>,
+    pub fix: Option<String>,
     /// When the node noticed the problem.
     pub since: Time,
 }
 
 impl fmt::Display for ProblemView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Failure::from((self.text.clone(), self.remedy.clone())).fmt(f)
+        Failure::from((self.text.clone(), self.fix.clone())).fmt(f)
     }
 }
 
@@ -450,7 +450,7 @@ impl Board {
                     kind: section.kind.name.to_owned(),
                     subject: problem.subject.clone(),
                     text: problem.text.clone(),
-                    remedy: problem.remedy.clone(),
+                    fix: problem.remedy.clone(),
                     since: *since,
                 });
             }
@@ -666,7 +666,7 @@ mod tests {
         let Summary { problems, counts, .. } = board.summary();
         assert_eq!(sentences(&board), ["/var is 99 % full. What to do: free some space"]);
         let json = serde_json::json!([{"kind": "disk", "subject": "/var", "text": "/var is 99 % full",
-            "remedy": "free some space", "since": earlier}]);
+            "fix": "free some space", "since": earlier}]);
         assert_eq!(serde_json::to_value(problems).unwrap(), json);
         assert_eq!(counts["disk"], 1);
 

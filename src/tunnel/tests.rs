@@ -105,7 +105,7 @@ impl Pair {
         let credentials = invited("web-1");
         let mut tasks = JoinSet::new();
 
-        let mut roster = Roster::of_one(app_address, protocol, PORT, Reach::Answers);
+        let mut roster = Roster::of_one(app_address, protocol, PORT, Reach::Responds);
         roster.members[0].address = address;
         roster.members[1].pass = Some(Arc::clone(&credentials.pass));
 
@@ -433,7 +433,7 @@ async fn lost_request_is_repeated_while_single_spares_arrive() {
 
     let mut spares = vec![add_spare().await];
     let node_address = ([127, 0, 0, 1], 80).into();
-    let mut roster = Roster::of_one(node_address, Protocol::Http, PORT, Reach::Answers);
+    let mut roster = Roster::of_one(node_address, Protocol::Http, PORT, Reach::Responds);
     roster.members[1].pass = Some(Arc::clone(&node.pass));
 
     for _ in 0..100 {

@@ -495,7 +495,7 @@ async fn watch_spare(tunnels: Weak<Tunnels>, node: PassDigest, id: u64) {
 /// of a node) share a pass, it prefers the one that is responsive and alive, and then the newer one.
 fn members_with_apps(roster: &Roster) -> HashMap<PassDigest, Member> {
     let is_reachable =
-        |run: &Member| run.state.is_active() || (run.state == MemberState::Down && run.reach == Reach::Answers);
+        |run: &Member| run.state.is_active() || (run.state == MemberState::Down && run.reach == Reach::Responds);
     let has_apps = |run: &Member| run.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty());
     let mut runs: Vec<&Member> = roster.members.iter().filter(|run| is_reachable(run) && has_apps(run)).collect();
 

@@ -90,7 +90,7 @@ fn members() -> Vec<Member> {
         member(3, Role::Backend, Suspect, vec![(web, AppState::Ready), (app("new", 9000, &[]), AppState::Starting)]),
         member(4, Role::Backend, Down, vec![(app("lost", 9001, &["lost.example.com"]), AppState::Ready)]),
     ];
-    (members[1].reach, members[2].reach) = (Reach::Answers, Reach::Silent);
+    (members[1].reach, members[2].reach) = (Reach::Responds, Reach::Silent);
     members
 }
 
@@ -115,7 +115,7 @@ fn balancer() -> (Sources, Reports) {
     let (_, certificates) = watch::channel(Arc::new(vec![certificate]));
     let reason = "shop.example.com leads to 203.0.113.9, which is not a balancer of this cluster";
     let own = [
-        ("held.example.com", expires, CertificateState::Held { renews: end }),
+        ("held.example.com", expires, CertificateState::Issued { renews: end }),
         ("shop.example.com", None, CertificateState::Waiting { reason: reason.to_owned() }),
     ];
     let own = own.map(|(name, expires, state)| CertificateReport {
@@ -398,7 +398,8 @@ async fn each_backend_state_has_its_reason() {
         };
         let roster = roster(ways.iter().enumerate().map(backend).collect());
         let now = Instant::now();
-        let fine = roster.members.iter().map(|member| Member { state: Alive, reach: Reach::Answers, ..member.clone() });
+        let fine =
+            roster.members.iter().map(|member| Member { state: Alive, reach: Reach::Responds, ..member.clone() });
         let fine = Roster { members: fine.collect(), ..(*roster).clone() };
         let before = Pools::default().next(&fine, &PoolInputs::default(), now);
         if proven {
@@ -415,9 +416,9 @@ async fn each_backend_state_has_its_reason() {
     };
     let seen = show(
         &[
-            (Alive, Reach::Answers),
-            (Suspect, Reach::Answers),
-            (Down, Reach::Answers),
+            (Alive, Reach::Responds),
+            (Suspect, Reach::Responds),
+            (Down, Reach::Responds),
             (Alive, Reach::Silent),
             (Down, Reach::Silent),
         ],
@@ -573,7 +574,7 @@ async fn explain_says_that_a_port_is_closed() {
     let server = serve();
     let explain = async || {
         let view: Value = server.client().get("/v1/explain?url=http://example.com/").await.unwrap();
-        (view["answer"].as_str().unwrap().to_owned(), view["notes"].to_string())
+        (view["summary"].as_str().unwrap().to_owned(), view["notes"].to_string())
     };
     let report = |addresses: &[&str], error: Option<&str>| {
         let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
@@ -669,7 +670,7 @@ async fn metrics_support_both_text_formats() {
         "scrimp_last_resort_routes 0.0",
         "scrimp_app_requests_total{app=\"web\"} 0",
         "scrimp_seed_store_up{store=\"file:///seeds\"} 1.0",
-        "scrimp_certificates{state=\"held\"} 1.0",
+        "scrimp_certificates{state=\"issued\"} 1.0",
         "scrimp_certificates{state=\"waiting\"} 1.0",
         "scrimp_certificate_next_expiry_timestamp_seconds 4000000000.0",
         "scrimp_certificate_orders_total{result=\"issued\"} 0",

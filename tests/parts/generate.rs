@@ -847,7 +847,7 @@ fn site(port: u16) -> Vec<App> {
 
 /// Creates backends 1 to `all`. The first `silent` ones do not respond to this balancer's probes.
 fn some_members(all: u64, silent: u64) -> Vec<Member> {
-    let reach = |n| if n <= silent { Reach::Silent } else { Reach::Answers };
+    let reach = |n| if n <= silent { Reach::Silent } else { Reach::Responds };
     (1..=all).map(|n| Member { reach: reach(n), ..member(n, &format!("10.0.0.{n}"), site(8080)) }).collect()
 }
 

@@ -276,11 +276,11 @@ fn connection_is_cut_only_when_backend_is_down() {
         });
         client.write_all(b"still here").unwrap();
         assert_eq!(read_exactly(&client, 10), b"still here");
-        proxy.publish(&with_a(MemberState::Suspect, Reach::Answers));
+        proxy.publish(&with_a(MemberState::Suspect, Reach::Responds));
         until("a gets clients again", || greeted_by(&proxy, port) == 'a');
     }
     // A backend that only the gossip considers down keeps its clients.
-    proxy.publish(&with_a(MemberState::Down, Reach::Answers));
+    proxy.publish(&with_a(MemberState::Down, Reach::Responds));
     until("a still gets clients", || greeted_by(&proxy, port) == 'a');
     assert!(!is_ended(&client));
     assert_eq!(proxy.counters.killed.get(), 0);

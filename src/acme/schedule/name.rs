@@ -487,7 +487,7 @@ impl Name {
         now: Now,
     ) {
         let renew_at = self.renew_at().unwrap_or(held.renew_at);
-        report.state = CertificateState::Held { renews: renew_at.into() };
+        report.state = CertificateState::Issued { renews: renew_at.into() };
         report.needs_old_key = held.fit == Fit::OldKey;
 
         let subject = format!("the certificate of {name}");

@@ -93,7 +93,7 @@ impl World {
 
     /// Returns the suggested fix for the first name.
     fn remedy(&self) -> String {
-        self.report()[0].remedy.clone().unwrap_or_default()
+        self.report()[0].fix.clone().unwrap_or_default()
     }
 
     /// Reloads the balancer, and runs everything that is then due.

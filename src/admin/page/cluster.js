@@ -258,8 +258,8 @@ function readFailover({ target, is_floating: isFloating, provider, ok, read_at: 
   return { name: target, state, details: [destinations.map(isFloating ? holder : record).join(", "), source] };
 }
 
-function readCertificate({ names, file, expires, state, renews, missing_reason, problem: text, remedy }, now) {
-  const problem = remedy ? `${text}: ${remedy}` : text;
+function readCertificate({ names, file, expires, state, renews, missing_reason, problem: text, fix }, now) {
+  const problem = fix ? `${text}: ${fix}` : text;
   const name = formatNames(names) || file;
   if (state === "left-out") return { name, state: { tone: "unknown", label: "None" }, detail: missing_reason };
   if (missing_reason) return { name, state: { tone: problem ? "bad" : "warn", label: "Pending" }, detail: problem ?? missing_reason };

@@ -35,9 +35,9 @@ function verdictCard({ tone, title, summary }, ...details) {
 }
 
 function problemList({ problems, omitted_problems: omitted }, now) {
-  const item = ({ text, remedy, since }) =>
+  const item = ({ text, fix, since }) =>
     html("li", "",
-      html("div", "", html("b", "", sentence(text)), remedy && html("p", "dim", "What to do: ", sentence(remedy))),
+      html("div", "", html("b", "", sentence(text)), fix && html("p", "dim", "What to do: ", sentence(fix))),
       html("span", "detail", `since ${formatTime(parseTime(since), now)}`));
   const [shown, button] = shorten("problems", problems, SHORT.problems);
   const unlisted = omitted > 0 && html("li", "dim", `${omitted} more of the same kinds`);

@@ -251,7 +251,7 @@ mod tests {
             (1, Some(Contact::Itself), true),
             (2, None, false),
             (1, Some(Contact::Silent), false),
-            (1, Some(Contact::Answered), false),
+            (1, Some(Contact::Responded), false),
         ] {
             let stores = [StoreReport { ok: true, seeds, contact, ..StoreReport::default() }];
             assert_eq!([true, false].map(|is_alone| is_settled(&stores, is_alone)), [may_be_alone, true], "{stores:?}");

@@ -151,7 +151,7 @@ fn bars(history: &[u32]) -> String {
 /// Formats the output of `scrimp explain`.
 #[must_use]
 pub fn explain(view: &ExplainView, now: SystemTime, width: usize) -> String {
-    let mut text = wrap("", &view.answer, width);
+    let mut text = wrap("", &view.summary, width);
 
     if !view.backends.is_empty() {
         text += &backends(&view.backends, now, width);
@@ -225,7 +225,7 @@ mod tests {
                 kind: "silent".into(),
                 subject: "web-3".into(),
                 text: "web-3 does not respond to this balancer's probes".into(),
-                remedy: None,
+                fix: None,
                 since: now,
             }],
             omitted_problems: 0,

@@ -210,7 +210,7 @@ mod tests {
             name: "b".parse().unwrap(),
             address: ([10, 0, 0, 2], 7377).into(),
             membership: MemberState::Alive,
-            reach: Reach::Answers,
+            reach: Reach::Responds,
             is_stopping: false,
             state: Some(Arc::new(state)),
         }

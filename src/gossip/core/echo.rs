@@ -168,8 +168,8 @@ impl Core {
         peer.route.has_replied = true;
         peer.route.is_verified |= echo.proves_address;
 
-        if echo.reach != Reach::Answers || has_route_changed {
-            echo.reach = Reach::Answers;
+        if echo.reach != Reach::Responds || has_route_changed {
+            echo.reach = Reach::Responds;
             self.send_index(node);
             self.schedule_publish(now);
         } else if has_distance_changed {

@@ -52,7 +52,7 @@ impl Core {
     /// `node` is a balancer that is active or replies to echo requests.
     pub(super) fn send_index(&mut self, node: NodeId) {
         let Some(peer) = self.peers.get(&node).filter(|peer| peer.is_balancer()) else { return };
-        let replies = peer.echo.as_ref().is_some_and(|echo| echo.reach == Reach::Answers);
+        let replies = peer.echo.as_ref().is_some_and(|echo| echo.reach == Reach::Responds);
         if !peer.state.is_active() && !replies {
             return;
         }

@@ -184,8 +184,8 @@ impl Core {
             // the node has died, or that it replies again.
             let reach = match member.reach {
                 Reach::Silent => Reach::Silent,
-                Reach::Answers if member.address == old.address => Reach::Answers,
-                Reach::Answers | Reach::Unknown => old.reach,
+                Reach::Responds if member.address == old.address => Reach::Responds,
+                Reach::Responds | Reach::Unknown => old.reach,
             };
             *member = Member { reach, ..old };
 
@@ -313,7 +313,7 @@ fn hide_former_runs(members: &mut Vec<Member>) {
     let in_use: HashSet<SocketAddr> = active.map(|member| member.address).collect();
 
     members.retain(|member| {
-        member.state.is_active() || member.reach == Reach::Answers || !in_use.contains(&member.address)
+        member.state.is_active() || member.reach == Reach::Responds || !in_use.contains(&member.address)
     });
 }
 

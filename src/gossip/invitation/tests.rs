@@ -48,7 +48,7 @@ impl Balancer {
         let mut issuer = Issuer::new(started);
         issuer.set_keys(&[OLD], started);
 
-        let roster = Roster::of_one("10.0.0.2:80".parse().unwrap(), Protocol::Tcp, Port::MIN, Reach::Answers);
+        let roster = Roster::of_one("10.0.0.2:80".parse().unwrap(), Protocol::Tcp, Port::MIN, Reach::Responds);
         let removals = Some(Removals::default());
         Self { issuer, now: started + WARM_UP, roster, removals, seeds: Vec::new(), settings: Vec::new() }
     }

@@ -350,7 +350,7 @@ fn slow_upgrade_ends_the_silence_and_keeps_the_entry() {
 
         start_second_balancer(&mut sim);
         let entry = second_balancer(&sim);
-        assert_eq!((entry.id, entry.reach), (old, Reach::Answers), "seed {seed}");
+        assert_eq!((entry.id, entry.reach), (old, Reach::Responds), "seed {seed}");
     }
 }
 

@@ -126,10 +126,10 @@ impl HealthReason {
     #[must_use]
     pub fn of(member: &Member) -> Self {
         match (member.state, member.reach) {
-            (MemberState::Alive, Reach::Unknown | Reach::Answers) => Self::Alive,
-            (MemberState::Suspect, Reach::Unknown | Reach::Answers) => Self::SuspectedByMember,
+            (MemberState::Alive, Reach::Unknown | Reach::Responds) => Self::Alive,
+            (MemberState::Suspect, Reach::Unknown | Reach::Responds) => Self::SuspectedByMember,
             (MemberState::Alive | MemberState::Suspect, Reach::Silent) => Self::NoAnswer,
-            (MemberState::Down | MemberState::Left, Reach::Answers) => Self::RespondsToProbes,
+            (MemberState::Down | MemberState::Left, Reach::Responds) => Self::RespondsToProbes,
             (MemberState::Down | MemberState::Left, Reach::Unknown | Reach::Silent) => Self::NodeDown,
         }
     }

@@ -117,7 +117,7 @@ impl Node {
 /// of it.
 fn all_views() -> Vec<(MemberState, Reach)> {
     let states = [MemberState::Alive, MemberState::Suspect, MemberState::Down];
-    let reaches = [Reach::Unknown, Reach::Answers, Reach::Silent];
+    let reaches = [Reach::Unknown, Reach::Responds, Reach::Silent];
     states.into_iter().flat_map(|state| reaches.map(|reach| (state, reach))).collect()
 }
 

@@ -283,7 +283,7 @@ mod tests {
 
     #[tokio::test]
     async fn postponed_suspicion_takes_effect_without_a_new_roster() {
-        let (rosters, roster_rx) = watch::channel(roster(Reach::Answers));
+        let (rosters, roster_rx) = watch::channel(roster(Reach::Responds));
         let (_settings, settings) = watch::channel(PoolSettings::default());
         let credentials = Credentials::self_issued(&[], &"lb".parse().unwrap(), ([127, 0, 0, 1], 7377).into());
         let inputs = InputChannels {

@@ -58,7 +58,7 @@ mod tests {
     #[test]
     fn format_of_the_drains() {
         let roster =
-            Roster::of_one(([10, 0, 0, 2], 8080).into(), Protocol::Http, "80".parse().unwrap(), Reach::Answers);
+            Roster::of_one(([10, 0, 0, 2], 8080).into(), Protocol::Http, "80".parse().unwrap(), Reach::Responds);
         let pools = Pools::default().next_with(&[], &roster, &PoolInputs::default(), Instant::now());
         pools.loads().for_each(|load| {
             load.set_drain(Some(Drain { state: AppState::Closing, since: Instant::now(), is_last: false }));

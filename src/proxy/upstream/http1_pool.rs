@@ -266,7 +266,7 @@ mod tests {
     async fn listening_backend() -> (TcpListener, Backend) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let roster = Roster::of_one(address, Protocol::Http, Port::new(80).unwrap(), Reach::Answers);
+        let roster = Roster::of_one(address, Protocol::Http, Port::new(80).unwrap(), Reach::Responds);
         let pools = Pools::default().next(&roster, &PoolInputs::default(), Instant::now().into());
         (listener, Backend::clone(&pools.routes[0].pool.backends[0]))
     }

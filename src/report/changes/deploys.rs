@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn only_deploys_after_the_first_record_are_news() {
         let mut roster =
-            Roster::of_one(([10, 0, 0, 1], 80).into(), Protocol::Http, Port::new(80).unwrap(), Reach::Answers);
+            Roster::of_one(([10, 0, 0, 1], 80).into(), Protocol::Http, Port::new(80).unwrap(), Reach::Responds);
         let mut known = KnownDeploys::default();
 
         let news = [7, 7, 8, 8, 9].map(|number| {

@@ -64,7 +64,7 @@ impl Status {
     fn of(member: &Member) -> Self {
         match (member.state, member.reach) {
             (MemberState::Left, _) => Self::Left,
-            (MemberState::Down, Reach::Answers) => Self::DownButResponsive,
+            (MemberState::Down, Reach::Responds) => Self::DownButResponsive,
             (MemberState::Down, _) => Self::Down,
             (_, Reach::Silent) => Self::Silent,
             (MemberState::Suspect, _) => Self::Suspect,
@@ -138,24 +138,24 @@ mod tests {
     #[test]
     fn each_change_is_logged_once() {
         use MemberState::{Alive, Down, Left, Suspect};
-        use Reach::{Answers, Silent, Unknown};
+        use Reach::{Responds, Silent, Unknown};
 
         let mut known = MemberLog::default();
         let start = Instant::now();
         let mut logged = Vec::new();
         let steps = [
             (Alive, Unknown),
-            (Alive, Answers),
-            (Suspect, Answers),
+            (Alive, Responds),
+            (Suspect, Responds),
             (Suspect, Silent),
-            (Alive, Answers),
-            (Down, Answers),
-            (Down, Answers),
+            (Alive, Responds),
+            (Down, Responds),
+            (Down, Responds),
             (Down, Silent),
             (Down, Unknown),
             (Alive, Unknown),
             (Alive, Silent),
-            (Suspect, Answers),
+            (Suspect, Responds),
             (Left, Silent),
         ];
 
@@ -189,12 +189,12 @@ mod tests {
         let start = Instant::now();
         let mut logged = Vec::new();
         let mut due = None;
-        let mut last = Reach::Answers;
+        let mut last = Reach::Responds;
 
         // Member n1 changes every second for ten minutes. Member n2 joins after five.
         for second in 0..600_u32 {
-            last = if second % 2 == 0 { Reach::Answers } else { Reach::Silent };
-            let other = (2, MemberState::Alive, Reach::Answers);
+            last = if second % 2 == 0 { Reach::Responds } else { Reach::Silent };
+            let other = (2, MemberState::Alive, Reach::Responds);
             let members = [(1, MemberState::Alive, last), other];
             let members = if second < 300 { &members[..1] } else { &members };
             let (lines, next) =
@@ -208,7 +208,7 @@ mod tests {
         assert!(logged.iter().any(|text| text.contains(" changes since the last message about it)")), "{logged:?}");
 
         // The last state of member n1 is logged once the log's rate limit allows it.
-        let members = roster(&[(1, MemberState::Alive, last), (2, MemberState::Alive, Reach::Answers)]);
+        let members = roster(&[(1, MemberState::Alive, last), (2, MemberState::Alive, Reach::Responds)]);
         if let Some(due) = due {
             logged.extend(texts(&update_members(&mut known, &members, due).0));
         }

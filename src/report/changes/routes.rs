@@ -205,7 +205,7 @@ mod tests {
     #[test]
     fn route_is_served_only_if_its_port_is_open_everywhere() {
         let backend = ([10, 0, 0, 1], 8080).into();
-        let mut roster = Roster::of_one(backend, Protocol::Http, Port::new(80).unwrap(), Reach::Answers);
+        let mut roster = Roster::of_one(backend, Protocol::Http, Port::new(80).unwrap(), Reach::Responds);
         for member in &mut roster.members {
             member.name = Some("n2".parse().unwrap());
         }

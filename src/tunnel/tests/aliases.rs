@@ -29,7 +29,7 @@ impl FakeNginx {
     async fn start(pair: &Pair, linger: Duration) -> Self {
         let address = ([127, 0, 0, 1], PORT.get()).into();
         let listen = Port::new(80).unwrap();
-        let mut roster = Roster::of_one(address, Protocol::Http, listen, Reach::Answers);
+        let mut roster = Roster::of_one(address, Protocol::Http, listen, Reach::Responds);
         let template = roster.members.remove(1);
         let nodes = [(1, "web-1"), (2, "web-2")].map(|(id, name)| Member {
             id: NodeId(id),

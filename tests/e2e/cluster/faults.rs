@@ -496,7 +496,7 @@ fn pause_backend(lab: &Lab, webs: &[String], pause: Duration) {
             let members = lab.members(lb);
             // Tolerate a suspicion from the pause that arrives late. It takes no backend out of use.
             let is_well = |seen: &MemberView| seen.state == "alive" || back.is_some() && seen.is_active();
-            let is_alive = members.iter().any(|seen| seen.name == paused && is_well(seen) && seen.reach == "answers");
+            let is_alive = members.iter().any(|seen| seen.name == paused && is_well(seen) && seen.reach == "responds");
             let is_back = is_alive && is_in_rotation(lab, lb, "web", paused) == Some(true);
             match back {
                 None if is_back => *back = Some(at),

@@ -604,7 +604,7 @@ fn port_80_redirects_only_while_port_443_is_open() {
     lb.wait_problem(&[&format!("{front} does not respond on port 443"), "open the port, or remove the address"]);
     let status = || http_get((front, 80).into(), "shop.test", "/").map_or(0, |(status, _)| status);
     assert_eq!(status(), 200);
-    let explain = || lb.json("/v1/explain?url=http://shop.test/")["answer"].to_string();
+    let explain = || lb.json("/v1/explain?url=http://shop.test/")["summary"].to_string();
     assert!(explain().contains("is served by web"), "{}", explain());
     forward((front, 443).into(), (cluster.ip, 443).into());
     eventually("port 80 redirects", || status() == 301);

@@ -143,7 +143,7 @@ fn get_leaves_a_suspected_backend_and_post_waits() {
     let paused = PausedOrigin::new("paused");
     let both = [paused.origin.address, good.address];
     for _ in 0..3 {
-        publish_as(&proxy, &both, 0, MemberState::Alive, Reach::Answers);
+        publish_as(&proxy, &both, 0, MemberState::Alive, Reach::Responds);
         let mut get = send_to(&proxy, &paused, GET);
         publish_as(&proxy, &both, 1, MemberState::Suspect, Reach::Silent);
         assert_eq!(get.response().text(), "good");
@@ -240,7 +240,7 @@ fn envoy_3263_only_backend_still_gets_requests_until_it_is_down() {
         // The suspected backend still gets requests, and later changes of its state do not abort them.
         let mut late = send_to(&proxy, &paused, POST);
         publish_as(&proxy, &at, 1, MemberState::Alive, Reach::Silent);
-        publish_as(&proxy, &at, 1, MemberState::Alive, Reach::Answers);
+        publish_as(&proxy, &at, 1, MemberState::Alive, Reach::Responds);
         paused.answer_all();
         assert_eq!(late.response().text(), "paused", "{on_removal:?}");
         assert_eq!(proxy.counters.no_backend.get(), 0);
@@ -308,7 +308,7 @@ fn backend_is_not_suspected_within_1_s_after_a_response() {
     until("a has answered", || proxy.get("/").text() == "a");
     assert!(load(a.address).since_success(Instant::now()).unwrap() < SOON);
     for (state, reach) in [(MemberState::Alive, Reach::Silent), (MemberState::Suspect, Reach::Silent)] {
-        publish_as(&proxy, &both, 0, MemberState::Alive, Reach::Answers);
+        publish_as(&proxy, &both, 0, MemberState::Alive, Reach::Responds);
         let asked = || {
             until("a has answered", || proxy.get("/").text() == "a");
             publish_as(&proxy, &both, 1, state, reach);

@@ -427,7 +427,7 @@ impl World {
             // Encode the index of the simulated machine as the port, so that the address identifies the machine.
             address: ([10, 0, 0, 1], about as u16).into(),
             membership: MemberState::Alive,
-            reach: Reach::Answers,
+            reach: Reach::Responds,
             is_stopping: false,
             state: Some(run.state.clone()),
         })

@@ -223,7 +223,7 @@ proptest::proptest! {
         let mut apps = Record::decode(&sent.encode()).unwrap().contained_apps().unwrap().apps;
         apps[1].protocol = Protocol::Http;
         apps[1].listen = parse("8001");
-        let mut roster = Roster::of_one(parse("10.0.0.2:8080"), Protocol::Http, parse("80"), Reach::Answers);
+        let mut roster = Roster::of_one(parse("10.0.0.2:8080"), Protocol::Http, parse("80"), Reach::Responds);
         roster.members[1].offer = crate::record::build_offer(&apps[..2].to_vec().into(), &[AppState::Ready; 2]);
 
         let pools = Pools::default().next_with(&[], &roster, &PoolInputs::default(), std::time::Instant::now());

@@ -11,8 +11,8 @@ fn node_is_down_only_if_gossip_and_probes_agree() {
 
     for (state, reach) in all_views() {
         let expected = match (state, reach) {
-            (MemberState::Alive | MemberState::Suspect, Reach::Unknown | Reach::Answers) => BackendHealth::Healthy,
-            (MemberState::Down, Reach::Answers) => BackendHealth::Healthy,
+            (MemberState::Alive | MemberState::Suspect, Reach::Unknown | Reach::Responds) => BackendHealth::Healthy,
+            (MemberState::Down, Reach::Responds) => BackendHealth::Healthy,
             (MemberState::Alive | MemberState::Suspect, Reach::Silent) => BackendHealth::Suspected,
             (MemberState::Down, Reach::Unknown | Reach::Silent) => BackendHealth::Down,
             (MemberState::Left, _) => unreachable!(),
@@ -51,7 +51,7 @@ fn reported_state_counts_even_for_the_last_backend() {
         }
     }
 
-    for reach in [Reach::Unknown, Reach::Answers, Reach::Silent] {
+    for reach in [Reach::Unknown, Reach::Responds, Reach::Silent] {
         let left = pools(&[node(1, &[app("a", &["h.com"], "/")]).is(MemberState::Left).reached(reach)]);
         assert_eq!((left.routes.len(), left.ports.len(), left.endpoints.len(), left.unhealthy()), (0, 0, 0, 0));
     }
@@ -94,14 +94,14 @@ fn istio_20135_last_resort_is_the_healthiest_that_is_left() {
         (served(&pools, "h.com", "/"), is_last_resort)
     };
 
-    let fine = (MemberState::Alive, Reach::Answers);
+    let fine = (MemberState::Alive, Reach::Responds);
     let suspected = (MemberState::Alive, Reach::Silent);
     let down = (MemberState::Down, Reach::Silent);
     assert_eq!(seen([fine, suspected, down]), ("a 1".to_owned(), false));
     assert_eq!(seen([suspected, suspected, down]), ("a 1 2".to_owned(), true));
     assert_eq!(seen([down, suspected, down]), ("a 2".to_owned(), true));
     assert_eq!(seen([down, down, down]), ("a".to_owned(), false));
-    assert_eq!(seen([down, (MemberState::Down, Reach::Answers), suspected]), ("a 2".to_owned(), false));
+    assert_eq!(seen([down, (MemberState::Down, Reach::Responds), suspected]), ("a 2".to_owned(), false));
 
     // Of a draining backend and one that has stopped responding, the latter gets the requests: a draining backend is
     // never used as a last resort.
@@ -324,7 +324,7 @@ fn offer_of_a_node_that_is_down_ends_when_it_returns() {
     // Another node with the same name replaces the one that is down. If both respond to probes, both serve.
     let twin = Node { id: 8, name: "n1".to_owned(), ..node(2, &[app("a", &["h.com"], "/")]) };
     assert_eq!(served(&pools(&[down.clone(), twin.clone()]), "h.com", "/"), "a 2");
-    assert_eq!(served(&pools(&[down.reached(Reach::Answers), twin]), "h.com", "/"), "a 1 2");
+    assert_eq!(served(&pools(&[down.reached(Reach::Responds), twin]), "h.com", "/"), "a 1 2");
 }
 
 #[test]

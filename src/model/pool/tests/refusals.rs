@@ -103,7 +103,7 @@ fn forbidden_address_is_never_used() {
                 let offer = node(1, &[app("a", &["h.com"], "/"), stream("t", Protocol::Tcp, 5000)]);
                 let pools = pools(&[balancer(0, lb), offer.at(ip).is(state).reached(reach)]);
                 assert!(pools.routes.is_empty() && pools.endpoints.is_empty(), "{ip} {state:?} {reach:?}");
-                let is_reported = (state, reach) == (MemberState::Down, Reach::Answers) || state.is_active();
+                let is_reported = (state, reach) == (MemberState::Down, Reach::Responds) || state.is_active();
                 assert_eq!(refused(&pools).len(), if is_reported { 2 } else { 0 }, "{ip} {state:?} {reach:?}");
             }
         }

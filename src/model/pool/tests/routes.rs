@@ -121,7 +121,7 @@ fn node_that_is_down_loses_contested_routes() {
 fn suspected_node_keeps_contested_routes() {
     let b_first = pools(&[node(2, &[app("b", &["h.com"], "/")])]);
     let other = node(1, &[app("a", &["h.com"], "/")]);
-    for (state, reach) in [(MemberState::Alive, Reach::Silent), (MemberState::Down, Reach::Answers)] {
+    for (state, reach) in [(MemberState::Alive, Reach::Silent), (MemberState::Down, Reach::Responds)] {
         let holder = node(2, &[app("b", &["h.com"], "/")]).is(state).reached(reach);
         assert_eq!(served(&next(&b_first, &[holder, other.clone()]), "h.com", "/"), "b 2");
     }
@@ -515,7 +515,7 @@ fn backups_get_requests_that_no_backend_of_higher_priority_takes() {
     };
     let all = [weighted(1, 30, 1), weighted(2, 20, 1), weighted(3, 30, 10), weighted(4, 30, 20)];
     let served = |last: &Pools, is_well: [bool; 4]| {
-        let reach = |is_well| if is_well { Reach::Answers } else { Reach::Silent };
+        let reach = |is_well| if is_well { Reach::Responds } else { Reach::Silent };
         let backends = all.iter().zip(is_well).map(|((node, priority), is_well)| {
             let priority = *priority;
             ListedBackend { priority, ..node.clone().reached(reach(is_well)).listed() }

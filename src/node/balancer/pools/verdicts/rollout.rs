@@ -224,7 +224,7 @@ mod tests {
         /// Replies to `question` while the backend offers `apps`, and the balancer has `problems` with them.
         fn reply(&mut self, question: &Question, apps: &[(&App, AppState)], problems: &[OfferProblem]) -> Verdict {
             let mut roster =
-                Roster::of_one(([10, 0, 0, 1], 1).into(), Protocol::Http, apps[0].0.listen, Reach::Answers);
+                Roster::of_one(([10, 0, 0, 1], 1).into(), Protocol::Http, apps[0].0.listen, Reach::Responds);
             let apps = apps.iter().map(|(app, state)| ((*app).clone(), *state)).collect();
             roster.members[1].offer = Some(Arc::new(Offer::new(apps)));
             let pools = Pools::default().next(&roster, &PoolInputs::default(), Instant::now());
