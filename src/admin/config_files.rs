@@ -20,8 +20,7 @@ fn read_regular(path: &Path) -> Option<Vec<u8>> {
     paths::read(path, u64::MAX).ok()
 }
 
-/// Returns whether two versions of a configuration file have the same settings outside of `[program]` and
-/// `[[program]]`.
+/// Returns whether two versions of a configuration file have the same settings outside of `[[program]]`.
 #[must_use]
 pub fn same_except_programs(old: &[u8], new: &[u8]) -> bool {
     let without_programs = |bytes: &[u8]| {

@@ -425,7 +425,7 @@ pub(super) fn check_auto_ports(apps: &[PositionedApp], may_start: bool, config_e
 
     for (position, _) in apps.iter().filter(|(_, app)| lacks_program(app)) {
         let message = "scrimp starts no program here, so it cannot choose the port: write the port, or specify \
-                       the program under [program] or after --, as in `-- ./server`";
+                       the program under [[program]] or after --, as in `-- ./server`";
         config_errors.add(position.key("port"), message);
     }
 }

@@ -55,8 +55,8 @@ pub use error::{ConfigError, ConfigErrors, SourcePosition};
 pub use key::{KeyFile, backend_key_text, key_line, keygen, read_key_file};
 pub use lb::{LbConfig, Mode};
 pub use log::LogConfig;
-pub use node::{GOSSIP_PORT, NodeConfig, RestartPolicy, host_name};
-pub use program::{PROGRAMS_MAX, ProcessConfig, ProgramConfig, ProgramSyntax, WrittenProcess};
+pub use node::{GOSSIP_PORT, NodeConfig, host_name};
+pub use program::{PROGRAMS_MAX, ProcessConfig, ProgramConfig, RestartPolicy, WrittenProcess};
 pub use reload::{check_default_user, check_deploy, check_moves, check_permissions, check_reload, restart_needed};
 pub use scrimp_external_discovery::Engine;
 use scrimp_model::member::Role;
@@ -132,7 +132,7 @@ pub struct Sources<'a> {
     pub apps: &'a [String],
     /// The value of `--restart`.
     pub restart: Option<&'a str>,
-    /// The words after `--`, which replace `program.command`.
+    /// The words after `--`: a program and its arguments.
     pub command: &'a [OsString],
     /// Whether to assume that the backend runs a program, even if no source configures one. This is for callers that
     /// cannot know whether the backend is started with a command after `--`.
@@ -294,7 +294,7 @@ fn read(
     let role = match purpose {
         Purpose::Run(role) | Purpose::Check(Some(role)) => Some(role),
         _ if has_lb || apps.iter().any(|(_, app)| !app.backends.is_empty()) => Some(Role::Balancer),
-        _ if has_apps || program_tables.has_named() => Some(Role::Backend),
+        _ if has_apps || program_tables.has_program_in_file() => Some(Role::Backend),
         _ => None,
     };
     let is_backend = role == Some(Role::Backend);
@@ -305,13 +305,9 @@ fn read(
     let sources = &Sources { has_program, ..*sources };
 
     let mut config = match kept_settings {
-        Some(kept) => {
-            // Check `[node]` anyway, because its key `restart` cannot be combined with the programs of a site.
-            node::read(root.section("node"), sources, role, &program_tables);
-            kept.clone()
-        }
+        Some(kept) => kept.clone(),
         None => {
-            let facts = FileFacts { role, is_fully_parsed, programs: &program_tables, texts: reader.texts() };
+            let facts = FileFacts { role, is_fully_parsed, texts: reader.texts() };
             read_settings(root, sources, purpose, facts, config_errors)
         }
     };
@@ -326,7 +322,7 @@ fn read(
     // something to offer. Only balancers use such applications.
     let has_only_lists =
         engine.is_none() && uses.is_empty() && !apps.is_empty() && apps.iter().all(|(_, app)| !app.backends.is_empty());
-    let has_work = (has_apps && !has_only_lists) || program_tables.has_named() || takes_sites;
+    let has_work = (has_apps && !has_only_lists) || program_tables.has_program_in_file() || takes_sites;
     if is_backend && is_full_check && is_fully_parsed && !has_work {
         let hint = "use --app NAME:PORT, or [[app]] with name and port in the configuration file";
         let message = format!("a backend without applications has nothing to offer: {hint}");
@@ -346,11 +342,10 @@ fn read(
 }
 
 /// The results of reading the applications and programs, on which the other sections depend.
-struct FileFacts<'a> {
+struct FileFacts {
     role: Option<Role>,
     /// Whether no file has a syntax error.
     is_fully_parsed: bool,
-    programs: &'a program::ProgramTables,
     texts: Texts,
 }
 
@@ -360,7 +355,7 @@ fn read_settings(
     mut root: Section<'_>,
     sources: &Sources<'_>,
     purpose: Purpose,
-    FileFacts { role, is_fully_parsed, programs, texts }: FileFacts<'_>,
+    FileFacts { role, is_fully_parsed, texts }: FileFacts,
     config_errors: &ErrorCollector,
 ) -> Config {
     let env = sources.env;
@@ -368,7 +363,7 @@ fn read_settings(
 
     let node_section = root.section("node");
     let advertise_position = node_section.position("advertise");
-    let (mut node, has_valid_addresses) = node::read(node_section, sources, role, programs);
+    let (mut node, has_valid_addresses) = node::read(node_section, sources);
 
     let keys_for = match purpose {
         Purpose::Inspect => KeysFor::None,
@@ -506,12 +501,6 @@ pub fn alerts(sources: &Sources<'_>) -> Result<scrimp_alert::Settings, ConfigErr
 }
 
 impl Config {
-    /// Returns the settings of `[program]` or `-- COMMAND`, if there is a command.
-    #[must_use]
-    pub fn single_program(&self) -> Option<&ProgramConfig> {
-        self.programs.iter().find(|program| program.form != ProgramSyntax::List)
-    }
-
     /// Returns the settings of the gossip for a role.
     #[must_use]
     pub fn gossip(&self, role: Role) -> scrimp_gossip::Config {

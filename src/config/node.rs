@@ -3,7 +3,6 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
-use scrimp_model::member::Role;
 use scrimp_model::name::NodeName;
 use scrimp_spot::{Cloud, Endpoint, Setting, Source};
 use scrimp_sys::address::{AddressError, Advertise};
@@ -36,31 +35,6 @@ pub struct NodeConfig {
     pub advertise: Advertise,
     /// The source of termination notices, which announce that this machine stops.
     pub notices: Setting,
-    /// When a backend restarts its program.
-    pub restart: RestartPolicy,
-}
-
-/// The value of `node.restart`. The words are those of systemd's `Restart=`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RestartPolicy {
-    /// scrimp exits when the program exits.
-    Never,
-    /// scrimp restarts a program that has failed. If the program exits with status 0, scrimp exits too.
-    OnFailure,
-    /// scrimp restarts a program that has exited, with any status.
-    Always,
-}
-
-impl RestartPolicy {
-    /// Whether a program that has exited with `status` is started again.
-    #[must_use]
-    pub fn restarts_after(self, status: u8) -> bool {
-        match self {
-            Self::Never => false,
-            Self::OnFailure => status != 0,
-            Self::Always => true,
-        }
-    }
 }
 
 impl NodeConfig {
@@ -91,12 +65,7 @@ impl NodeConfig {
 }
 
 /// Reads `[node]`. Also returns whether `bind` and `advertise` are valid. If not, the result has their defaults.
-pub(super) fn read(
-    mut section: Section<'_>,
-    sources: &Sources<'_>,
-    role: Option<Role>,
-    programs: &super::program::ProgramTables,
-) -> (NodeConfig, bool) {
+pub(super) fn read(mut section: Section<'_>, sources: &Sources<'_>) -> (NodeConfig, bool) {
     let flags = sources.flags;
     let env = sources.env;
 
@@ -106,7 +75,9 @@ pub(super) fn read(
     let bind = section.take_or_override("bind", bind.as_ref(), bind_address);
     let advertise = section.take_or_override("advertise", advertise.as_ref(), parse_advertise);
     let has_valid_addresses = !section.is_invalid("bind") && !section.is_invalid("advertise");
-    let restart = read_restart(&mut section, sources, role, programs);
+
+    let message = "remove this key: a [[program]] is always restarted, and --restart is for a command after --";
+    section.refuse_former("restart", message);
 
     let config = NodeConfig {
         name: section.take_or_override("name", name.as_ref(), value::parse).unwrap_or_else(host_name),
@@ -115,39 +86,9 @@ pub(super) fn read(
         bind: bind.unwrap_or_else(|| SocketAddr::from((Ipv6Addr::UNSPECIFIED, GOSSIP_PORT))),
         advertise: advertise.unwrap_or(Advertise::Auto),
         notices: read_notices(&mut section, env),
-        restart,
     };
     section.finish();
     (config, has_valid_addresses)
-}
-
-/// Reads `node.restart`. By default, a program from a file is always restarted, and a command after `--` never.
-fn read_restart(
-    section: &mut Section<'_>,
-    sources: &Sources<'_>,
-    role: Option<Role>,
-    programs: &super::program::ProgramTables,
-) -> RestartPolicy {
-    use RestartPolicy::{Always, Never, OnFailure};
-
-    let restart = from_flag_or_env(sources.restart, "--restart", "SCRIMP_RESTART", sources.env);
-    let restart = section.take_or_override("restart", restart.as_ref(), |node| {
-        value::choice(node, &[("never", Never), ("on-failure", OnFailure), ("always", Always)])
-    });
-    let Some(policy) = restart else {
-        let is_from_file = sources.command.is_empty() && !programs.is_empty();
-        return if is_from_file { Always } else { Never };
-    };
-
-    if policy != Never && role == Some(Role::Backend) && !sources.has_program {
-        let message = "scrimp starts no program here: specify it under [program] or after --, or remove this setting";
-        section.add_error(section.position("restart"), message);
-    }
-    if programs.has_list() {
-        let message = "programs in [[program]] are always started again: remove this setting";
-        section.add_error(section.position("restart"), message);
-    }
-    policy
 }
 
 /// The value of `node.notices`: where to look for termination notices, which warn that this machine will stop soon.

@@ -1,4 +1,4 @@
-//! Reads the programs that a backend runs, from `[program]` and `[[program]]`. Assigns the applications to them.
+//! Reads the programs that a backend runs, from `[[program]]` or `-- COMMAND`. Assigns the applications to them.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -16,6 +16,7 @@ use super::args::Cli;
 use super::error::{ErrorCollector, SourcePosition};
 use super::section::{Section, unknown};
 use super::site::Site;
+use super::source::from_flag_or_env;
 use super::tree::{Node, Value, quote};
 use super::{AppConfig, Sources, value};
 
@@ -33,8 +34,11 @@ const STOP_TIMEOUT_MAX: Duration = Duration::from_hours(1);
 pub struct ProgramConfig {
     /// The name, which no other program of this machine has.
     pub name: ProgramName,
-    /// How the program is written in the configuration.
-    pub form: ProgramSyntax,
+    /// Whether the program is the command after `--`. It is then the node's only program, and is named after its first
+    /// application.
+    pub is_from_command_line: bool,
+    /// When the program is started again. Only a command after `--` can have another policy than `Always`.
+    pub restart: RestartPolicy,
     /// How the program is started.
     pub process: ProcessConfig,
     /// The time from SIGTERM to SIGKILL.
@@ -46,15 +50,27 @@ pub struct ProgramConfig {
     pub release: Option<Release>,
 }
 
-/// How a program is written in the configuration.
+/// When a program that has exited is started again. The words of `--restart` are those of systemd's `Restart=`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ProgramSyntax {
-    /// `[program]` or `-- COMMAND`, named after its first application.
-    Unnamed,
-    /// `[program]` with `name`.
-    Named,
-    /// `[[program]]`, in the main file or in a site.
-    List,
+pub enum RestartPolicy {
+    /// scrimp exits when the program exits.
+    Never,
+    /// scrimp restarts a program that has failed. If the program exits with status 0, scrimp exits too.
+    OnFailure,
+    /// scrimp restarts a program that has exited, with any status.
+    Always,
+}
+
+impl RestartPolicy {
+    /// Whether a program that has exited with `status` is started again.
+    #[must_use]
+    pub fn restarts_after(self, status: u8) -> bool {
+        match self {
+            Self::Never => false,
+            Self::OnFailure => status != 0,
+            Self::Always => true,
+        }
+    }
 }
 
 /// The security-relevant settings of a program: its command, directory, environment and user. The launcher (the
@@ -113,7 +129,7 @@ impl ProcessConfig {
 /// a program against them before it starts it.
 #[derive(Debug)]
 pub struct WrittenProcess {
-    /// The program's name, if the configuration has an explicit one.
+    /// The program's name. `None` for `-- COMMAND`, which the node names.
     pub name: Option<ProgramName>,
     /// How the program is started.
     pub process: ProcessConfig,
@@ -124,16 +140,17 @@ pub struct WrittenProcess {
 /// The programs as they are written in the configuration, including those with errors.
 pub(super) struct ProgramTables {
     tables: Vec<Table>,
-    /// Whether the applications and programs were read without an error. If not, an invalid application may have been
-    /// dropped, so it is not reported as a further error that a program has no application.
-    is_complete: bool,
+    /// Whether a file has `[program]`, which is refused. It counts as a program, so that the settings which need one
+    /// cause no further errors.
+    has_refused_table: bool,
 }
 
-/// One `[program]` or `[[program]]`.
+/// One `[[program]]`, or the command after `--`.
 struct Table {
     position: SourcePosition,
-    form: ProgramSyntax,
-    /// `None` if the name is missing or invalid.
+    is_from_command_line: bool,
+    restart: RestartPolicy,
+    /// `None` if the name is missing or invalid. The command after `--` gets its name in [`ProgramTables::assign`].
     name: Option<ProgramName>,
     /// How the program is started. The command is empty if it is missing or invalid.
     process: ProcessConfig,
@@ -142,71 +159,74 @@ struct Table {
     /// user's values, so the program must not be started.
     is_process_valid: bool,
     stop_timeout: Duration,
-    /// Whether the program comes only from `-- COMMAND`, without a `[program]` table.
-    is_only_flag: bool,
     site: Option<SiteName>,
     release: Option<Release>,
 }
 
-/// Reads all programs. The words after `--` replace the command of `[program]`.
+/// Reads all programs: the command after `--` first, then each `[[program]]` of the main file and of the sites.
 pub(super) fn read(
     root: &mut Section<'_>,
     sites: &mut [Site<'_>],
     sources: &Sources<'_>,
     config_errors: &ErrorCollector,
 ) -> ProgramTables {
-    let has_command_flag = !sources.command.is_empty();
-    let mut tables = Vec::new();
+    let has_refused_table = root.has_table("program") || sites.iter().any(|site| site.root.has_table("program"));
 
-    if root.has_list("program") {
-        tables
-            .extend(root.sections("program").into_iter().map(|section| read_table(section, ProgramSyntax::List, true)));
-    } else {
-        tables.extend(read_single(root, sources));
-    }
-
+    let mut tables = read_tables(root);
     for site in sites {
-        let sections = site.root.sections("program");
-        tables.extend(sections.into_iter().map(|section| read_table(section, ProgramSyntax::List, true).in_site(site)));
+        let of_site = read_tables(&mut site.root);
+        tables.extend(of_site.into_iter().map(|table| table.in_site(site)));
     }
 
-    if has_command_flag && let Some(first) = tables.iter().find(|table| table.form == ProgramSyntax::List) {
-        let message = "a list of programs cannot be combined with a command after --: move that command to the list";
-        config_errors.add(first.position.clone(), message);
+    // A caller such as `scrimp check` does not know the backend's command line, which may have a command.
+    let has_command = !sources.command.is_empty();
+    let may_have_command = has_command || (sources.has_program && tables.is_empty());
+    let restart = read_restart(sources, may_have_command, config_errors);
+
+    if has_command {
+        if let Some(first) = tables.first() {
+            let message =
+                "[[program]] cannot be combined with a command after --: write that command as [[program]] too";
+            config_errors.add(first.position.clone(), message);
+        }
+        tables.insert(0, Table::from_command_line(sources.command, restart, root.position("program")));
     }
 
-    ProgramTables { tables, is_complete: config_errors.is_empty() }
+    ProgramTables { tables, has_refused_table }
 }
 
-/// Reads the program of `[program]` and `-- COMMAND`. Returns `None` if neither is given.
-fn read_single(root: &mut Section<'_>, sources: &Sources<'_>) -> Option<Table> {
-    let has_command_flag = !sources.command.is_empty();
-    let has_section = root.has("program");
-    let section = root.section("program");
-    if !has_section && !has_command_flag {
-        return None;
+/// Reads `--restart` or `SCRIMP_RESTART`, which apply only to the command after `--`.
+fn read_restart(sources: &Sources<'_>, may_have_command: bool, config_errors: &ErrorCollector) -> RestartPolicy {
+    use RestartPolicy::{Always, Never, OnFailure};
+
+    let Some(node) = from_flag_or_env(sources.restart, "--restart", "SCRIMP_RESTART", sources.env) else {
+        return Never;
+    };
+    if !may_have_command {
+        let message = "this is only for a command after --, and a [[program]] is always restarted: remove it";
+        config_errors.add(node.position, message);
+        return Never;
     }
 
-    let form = if section.has("name") { ProgramSyntax::Named } else { ProgramSyntax::Unnamed };
-    let needs_command = !sources.has_program && !has_command_flag;
-    let mut table = read_table(section, form, needs_command);
-    if has_command_flag {
-        table.process.command = sources.command.to_vec();
-    }
-
-    Some(Table { is_only_flag: !has_section, ..table })
+    let policy = value::choice(&node, &[("never", Never), ("on-failure", OnFailure), ("always", Always)]);
+    policy.unwrap_or_else(|message| {
+        config_errors.add(node.position, message);
+        Never
+    })
 }
 
-fn read_table(mut section: Section<'_>, form: ProgramSyntax, needs_command: bool) -> Table {
-    let name = match form {
-        ProgramSyntax::List => section.require("name", "for example name = \"shop\"", value::parse),
-        ProgramSyntax::Unnamed | ProgramSyntax::Named => section.take("name", value::parse),
-    };
-    let command = if needs_command {
-        section.require("command", "write a list, like command = [\"node\", \"server.js\"]", command)
-    } else {
-        section.take("command", command)
-    };
+/// Reads each `[[program]]` of one file.
+fn read_tables(root: &mut Section<'_>) -> Vec<Table> {
+    if root.has_table("program") {
+        root.refuse_former("program", "write [[program]] with a name, for example name = \"shop\"");
+    }
+    root.sections("program").into_iter().map(read_table).collect()
+}
+
+fn read_table(mut section: Section<'_>) -> Table {
+    let name = section.require("name", "for example name = \"shop\"", value::parse);
+    let command = section.require("command", "write a list, like command = [\"node\", \"server.js\"]", command);
+    let has_required_keys = name.is_some() && command.is_some();
 
     let process = ProcessConfig {
         command: command.unwrap_or_default(),
@@ -217,35 +237,43 @@ fn read_table(mut section: Section<'_>, form: ProgramSyntax, needs_command: bool
     };
     let stop_timeout =
         section.take("stop-timeout", |node| value::duration(node, Duration::from_secs(1)..=STOP_TIMEOUT_MAX));
-    let stop_timeout = stop_timeout.unwrap_or(STOP_TIMEOUT);
 
-    let keys = [
-        ("name", name.is_some()),
-        ("command", !process.command.is_empty()),
-        ("directory", process.directory.is_some()),
-        ("environment-file", process.environment_file.is_some()),
-        ("user", process.user.is_some()),
-    ];
-    let is_process_valid = keys.iter().all(|(key, is_read)| *is_read || !section.was_given(key));
+    let has_invalid_key = ["directory", "environment-file", "user"].iter().any(|key| section.is_invalid(key));
     let has_user = section.was_given("user");
     let position = section.own_position().clone();
     section.finish();
 
     Table {
         position,
-        form,
+        is_from_command_line: false,
+        restart: RestartPolicy::Always,
         name,
         process,
         has_user,
-        is_process_valid,
-        stop_timeout,
-        is_only_flag: false,
+        is_process_valid: has_required_keys && !has_invalid_key,
+        stop_timeout: stop_timeout.unwrap_or(STOP_TIMEOUT),
         site: None,
         release: None,
     }
 }
 
 impl Table {
+    /// Returns the program of the words after `--`. All its other settings have their defaults.
+    fn from_command_line(command: &[OsString], restart: RestartPolicy, position: SourcePosition) -> Self {
+        Self {
+            position,
+            is_from_command_line: true,
+            restart,
+            name: None,
+            process: ProcessConfig { command: command.to_vec(), ..ProcessConfig::default() },
+            has_user: false,
+            is_process_valid: true,
+            stop_timeout: STOP_TIMEOUT,
+            site: None,
+            release: None,
+        }
+    }
+
     /// Marks the program as part of `site`, and fills in the site's defaults for the directory and the variables.
     fn in_site(mut self, site: &Site<'_>) -> Self {
         self.process.directory = self.process.directory.or_else(|| site.release.clone());
@@ -258,25 +286,25 @@ impl Table {
 
 impl ProgramTables {
     pub(super) fn is_empty(&self) -> bool {
-        self.tables.is_empty()
+        self.tables.is_empty() && !self.has_refused_table
     }
 
-    /// Whether some program has an explicit `name`. Such a program can run without an application.
-    pub(super) fn has_named(&self) -> bool {
-        self.tables.iter().any(|table| table.form != ProgramSyntax::Unnamed)
-    }
-
-    pub(super) fn has_list(&self) -> bool {
-        self.tables.iter().any(|table| table.form == ProgramSyntax::List)
+    /// Whether a file has a program. Unlike the command after `--`, such a program can run without an application.
+    pub(super) fn has_program_in_file(&self) -> bool {
+        self.has_refused_table || self.tables.iter().any(|table| !table.is_from_command_line)
     }
 
     /// Records an error for each program without `user`. This is for the machine of a balancer, where programs must not
     /// run as the user that can read the cluster key.
     pub(super) fn require_users(&self, config_errors: &ErrorCollector) {
-        let message = "this machine is a balancer and has the cluster key, so the program needs a user of its own: write \
-                       user = \"scrimp-program\" into its table, or specify another one";
+        let reason = "this machine is a balancer and has the cluster key, so the program needs a user of its own";
         for table in self.tables.iter().filter(|table| !table.has_user && !table.process.command.is_empty()) {
-            config_errors.add(table.position.key("user"), message);
+            let fix = if table.is_from_command_line {
+                "replace the command after -- with a [[program]] that has user = \"scrimp-program\""
+            } else {
+                "write user = \"scrimp-program\" into its table, or specify another one"
+            };
+            config_errors.add(table.position.key("user"), format!("{reason}: {fix}"));
         }
     }
 
@@ -300,9 +328,8 @@ impl ProgramTables {
         self.tables.into_iter().filter(|table| table.is_process_valid).map(written).collect()
     }
 
-    /// Assigns each application to its program, names an unnamed `[program]` after its first application, and returns
-    /// the valid programs. An application and its program must be in the same site, so that the deploy of one site
-    /// changes no other site.
+    /// Assigns each application to its program, and returns the valid programs. An application and its program must be
+    /// in the same site, so that the deploy of one site changes no other site.
     pub(super) fn assign(
         mut self,
         apps: &mut [PositionedApp],
@@ -313,8 +340,12 @@ impl ProgramTables {
             .iter()
             .map(|app| self.default_owner(app, site_at(sites, &app.0).map(|site| &site.name), config_errors))
             .collect();
-        self.name_unnamed_program(apps, &default_owners, config_errors);
-        self.check(config_errors);
+
+        // The command after `--` needs no comparison with other programs, because `read` has refused those.
+        match self.tables.first_mut() {
+            Some(table) if table.is_from_command_line => table.name = name_of_command(apps, &default_owners),
+            _ => self.check(config_errors),
+        }
 
         for ((position, app), default_owner) in apps.iter_mut().zip(default_owners) {
             let site = site_at(sites, position);
@@ -331,35 +362,10 @@ impl ProgramTables {
         check_ports(apps, config_errors);
 
         let with_command = self.tables.into_iter().filter(|table| !table.process.command.is_empty());
-        let config = |Table { name, form, process, stop_timeout, site, release, .. }| {
-            Some(ProgramConfig { name: name?, form, process, stop_timeout, site, release })
+        let config = |Table { name, is_from_command_line, restart, process, stop_timeout, site, release, .. }| {
+            Some(ProgramConfig { name: name?, is_from_command_line, restart, process, stop_timeout, site, release })
         };
         with_command.filter_map(config).collect()
-    }
-
-    /// Names a `[program]` without `name` after its first application. `default_owners` has the result of
-    /// [`Self::default_owner`] for each of the `apps`.
-    fn name_unnamed_program(
-        &mut self,
-        apps: &[PositionedApp],
-        default_owners: &[Option<usize>],
-        config_errors: &ErrorCollector,
-    ) {
-        // A `[program]` without a name is always the first entry of `tables`.
-        let Some(table) = self.tables.first_mut().filter(|table| table.form == ProgramSyntax::Unnamed) else { return };
-        let first_app = apps.iter().zip(default_owners).find(|(_, owner)| **owner == Some(0));
-        table.name = first_app.map(|((_, app), _)| app.app.name.clone().into());
-        if table.name.is_some() {
-            return;
-        }
-
-        if table.is_only_flag {
-            table.name = "program".parse().ok();
-        } else if !table.process.command.is_empty() && self.is_complete {
-            let message = "name is missing: this file has no application of the program. Write for example name = \
-                           \"shop\", and program = \"shop\" in its applications";
-            config_errors.add(table.position.clone(), message);
-        }
     }
 
     /// Records an error if the application at `position` refers to a program `name` that its `site` does not have.
@@ -372,7 +378,7 @@ impl ProgramTables {
     ) {
         // If a program's own name is missing or invalid, the application may be referring to that program. That error
         // is already reported, so do not add another.
-        if self.tables.iter().any(|table| table.name.is_none()) {
+        if self.has_refused_table || self.tables.iter().any(|table| table.name.is_none()) {
             return;
         }
 
@@ -400,21 +406,20 @@ impl ProgramTables {
             return None;
         }
 
-        // A `[program]` serves all applications of its file. A `[[program]]` serves the application with its own name,
-        // and those with the port `auto` if it is the only program of the file.
+        // The command after `--` serves all applications outside of sites. A `[[program]]` serves the application with
+        // its own name, and those with the port `auto` if it is the only program of the file.
         let in_site: Vec<(usize, &Table)> =
             self.tables.iter().enumerate().filter(|(_, table)| table.site.as_ref() == site).collect();
         let name = Some(app.app.name.clone().into());
-        let is_owner = |table: &Table| {
-            table.form != ProgramSyntax::List || table.name == name || (*has_auto_port && in_site.len() == 1)
-        };
+        let is_owner =
+            |table: &Table| table.is_from_command_line || table.name == name || (*has_auto_port && in_site.len() == 1);
         let owner = in_site.iter().find(|(_, table)| is_owner(table)).map(|(at, _)| *at);
 
         // An application with `port = "auto"` needs a program that listens at that port. Allow an exception in the main
         // file if no program is configured at all, because the program may be given later on the command line, after
         // `--`.
         let may_get_program_later = site.is_none() && self.tables.is_empty();
-        if owner.is_none() && *has_auto_port && !may_get_program_later {
+        if owner.is_none() && *has_auto_port && !may_get_program_later && !self.has_refused_table {
             let message = if in_site.is_empty() {
                 "port auto needs a program in the same file: add [[program]], or write the port"
             } else {
@@ -455,6 +460,16 @@ impl ProgramTables {
                 config_errors.add(table.position.clone(), message);
             }
         }
+    }
+}
+
+/// Returns the name for the command after `--`: that of its first application, or else `program`. `default_owners` has
+/// the result of [`ProgramTables::default_owner`] for each of the `apps`, in which the command has the index 0.
+fn name_of_command(apps: &[PositionedApp], default_owners: &[Option<usize>]) -> Option<ProgramName> {
+    let first_app = apps.iter().zip(default_owners).find(|(_, owner)| **owner == Some(0));
+    match first_app {
+        Some(((_, app), _)) => Some(app.app.name.clone().into()),
+        None => "program".parse().ok(),
     }
 }
 

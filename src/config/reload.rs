@@ -4,12 +4,11 @@
 
 use std::collections::BTreeSet;
 
-use scrimp_model::member::Role;
 use scrimp_model::name::{AppName, ProgramName, SiteName};
 use scrimp_model::tunnel::{USES_MAX, Use};
 use scrimp_sys::users::PROGRAM_USER;
 
-use crate::{AppConfig, Config, LbConfig, ProgramConfig, ProgramSyntax};
+use crate::{AppConfig, Config, LbConfig, ProgramConfig};
 
 const KEY_REMOVED: &str = "cluster.key: this node runs with a key, and the new configuration has none: restore the key file, \
                            or restart the node to run without a key";
@@ -187,15 +186,11 @@ impl Config {
         self.skipped.clone_from(&new.skipped);
     }
 
-    /// Lets a `[program]` without `name` keep the name under which it is `running`. Such a program is named after its
-    /// first application, so renaming that application would otherwise stop the program and start another one.
+    /// Lets the command after `--` keep the name under which it is `running`. It is named after its first application,
+    /// so renaming that application would otherwise stop the program and start another one.
     pub fn keep_program_name(&mut self, running: &[ProgramConfig]) {
-        let Some(old) = running.iter().find(|old| old.form != ProgramSyntax::List) else { return };
-        let is_name_taken = self.programs.iter().any(|new| new.name == old.name);
-        if is_name_taken {
-            return;
-        }
-        let Some(new) = self.programs.iter_mut().find(|new| new.form == ProgramSyntax::Unnamed) else { return };
+        let Some(old) = running.iter().find(|old| old.is_from_command_line) else { return };
+        let Some(new) = self.programs.iter_mut().find(|new| new.is_from_command_line) else { return };
 
         let implied_name = Some(std::mem::replace(&mut new.name, old.name.clone()));
         for app in self.apps.iter_mut().filter(|app| app.program == implied_name) {
@@ -207,15 +202,11 @@ impl Config {
 /// Returns the names of the changed settings that need a restart.
 #[must_use]
 pub fn restart_needed(old: &Config, new: &Config) -> Vec<&'static str> {
-    let is_backend = new.role != Some(Role::Balancer);
-    let has_single_program = old.single_program().is_some() && new.single_program().is_some();
-
     [
         ("node.name", old.node.name != new.node.name),
         ("node.bind", old.node.bind != new.node.bind),
         ("node.advertise", old.node.advertise != new.node.advertise),
         ("node.notices", old.node.notices != new.node.notices),
-        ("node.restart", old.node.restart != new.node.restart && has_single_program && is_backend),
         ("cluster.name", old.cluster.name != new.cluster.name),
         ("cluster.seeds", old.cluster.seeds != new.cluster.seeds),
         ("admin.listen", old.admin.listen != new.admin.listen),

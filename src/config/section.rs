@@ -59,11 +59,6 @@ impl<'n> Section<'n> {
         self.entries.get(key).is_some_and(|entry| matches!(entry.node.value, Value::Table(_)))
     }
 
-    /// Returns whether the value of `key` is a list.
-    pub(super) fn has_list(&self, key: &str) -> bool {
-        self.entries.get(key).is_some_and(|entry| matches!(entry.node.value, Value::List(_)))
-    }
-
     /// Returns whether the value of `key` is a string that starts with `prefix`.
     pub(super) fn starts_with(&self, key: &str, prefix: &str) -> bool {
         let value = self.entries.get(key).map(|entry| &entry.node.value);

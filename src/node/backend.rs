@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use deploy::Deployment;
 use scrimp_admin::{ReloadReply, same_except_programs};
-use scrimp_config::{AppConfig, Config, Engine, ProgramSyntax, Reread, check_permissions};
+use scrimp_config::{AppConfig, Config, Engine, Reread, check_permissions};
 use scrimp_failover::probes::witness::Witness;
 use scrimp_model::app::AppState;
 use scrimp_model::member::Role;
@@ -53,12 +53,12 @@ const CONTAINERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// [`Launcher::separate_privileges`].
 ///
 /// # Errors
-/// If the launcher cannot start, or if the configuration has a single `[program]` that would not be able to start.
+/// If the launcher cannot start, or if the command after `--` would not be able to start.
 pub fn prepare(config: &Config) -> Result<Option<Arc<Launcher>>, CommandError> {
     let launcher = Launcher::separate_privileges()?;
 
     match &config.programs[..] {
-        [only] if only.form != ProgramSyntax::List && !upgrade::takeover::is_successor() => {
+        [only] if only.is_from_command_line && !upgrade::takeover::is_successor() => {
             let launcher = launcher.map_or_else(Launcher::start, Ok)?;
             launcher.check_settings(only).map(|_| Some(launcher))
         }

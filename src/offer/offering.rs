@@ -51,7 +51,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The error message for `scrimp restart` on a node that runs no program.
 pub const NO_PROGRAM: &str = "this node runs no program that it could restart: use `scrimp drain -- COMMAND` with \
-    the command that restarts yours, or let scrimp start it, with [program] in its configuration";
+    the command that restarts yours, or let scrimp start it, with [[program]] in its configuration";
 
 /// The advice for a new program that still runs at the deadline, but has not passed its health check.
 pub const SLOW_START_HINT: &str =

@@ -792,7 +792,7 @@ pub struct ConfigReport {
     /// The configuration files, each with the content that was last applied.
     #[serde(skip)]
     pub files: Vec<(PathBuf, Vec<u8>)>,
-    /// Whether changes of `[program]` are ignored, because this node is a balancer.
+    /// Whether changes of `[[program]]` are ignored, because this node is a balancer.
     #[serde(skip)]
     pub ignores_program: bool,
     /// The applications in a balancer's configuration. They are ignored, because only a backend can offer applications.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
-use scrimp_config::{AppConfig, Config, ConfigErrors, ProgramConfig, RestartPolicy};
+use scrimp_config::{AppConfig, Config, ConfigErrors, ProgramConfig};
 use scrimp_model::Failure;
 use scrimp_model::app::AppState;
 use scrimp_model::backoff::Backoff;
@@ -85,8 +85,6 @@ pub(crate) struct ProgramSupervisor {
     pub(crate) config: watch::Sender<ProgramConfig>,
     /// Whether the launcher, the process that starts the programs, has read and accepted `config`.
     is_checked: bool,
-    /// Decides whether the program is started again after it has exited.
-    pub(crate) policy: RestartPolicy,
     /// The program's current process. `None` while it does not run.
     program: Option<Program>,
     /// While the program is down, the time of its next start. While it runs, the time at which it counts as stable.
@@ -149,7 +147,7 @@ pub(crate) enum StopReason {
 
 impl ProgramSupervisor {
     /// Creates the supervisor of a program that does not run yet.
-    pub(crate) fn new(shared: Shared, launcher: Arc<Launcher>, config: ProgramConfig, policy: RestartPolicy) -> Self {
+    pub(crate) fn new(shared: Shared, launcher: Arc<Launcher>, config: ProgramConfig) -> Self {
         let name = config.name.to_string();
         let command = config.process.executable().display().to_string();
         let failing = FailingMark::load(&shared.state, &config.name);
@@ -159,7 +157,6 @@ impl ProgramSupervisor {
             launcher,
             config: watch::Sender::new(config),
             is_checked: false,
-            policy,
             program: None,
             due: None,
             failing,
@@ -294,12 +291,12 @@ impl ProgramSupervisor {
             return ControlFlow::Continue(());
         }
 
-        if self.policy.restarts_after(status) {
+        if self.config.get().restart.restarts_after(status) {
             self.fail(&format!("exited with {}", describe_status(status)).into());
             ControlFlow::Continue(())
         } else {
             let name = self.name();
-            info!("the program {name} exited with {}, so this node exits: see node.restart", describe_status(status));
+            info!("the program {name} exited with {}, so this node exits: see --restart", describe_status(status));
             ControlFlow::Break(())
         }
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
-use scrimp_config::{AppConfig, Config, ProgramConfig, ProgramSyntax, RestartPolicy, check_moves};
+use scrimp_config::{AppConfig, Config, ProgramConfig, check_moves};
 use scrimp_model::app::AppState;
 use scrimp_model::name::{AppName, Port, ProgramName};
 use scrimp_offer::DRAIN_TIMEOUT;
@@ -53,7 +53,6 @@ struct Handle {
     /// [`ProgramSupervisor::busy`].
     busy: watch::Sender<()>,
     requests: mpsc::Sender<RestartRequest>,
-    policy: RestartPolicy,
     /// Tells the program's supervisor to stop. `None` once that has been requested.
     stop: Option<oneshot::Sender<StopReason>>,
     /// Whether the program had a database when it was removed. Its applications are gone before it has exited.
@@ -179,7 +178,7 @@ impl Programs {
     /// Starts the programs of `config` when the node starts. A program that cannot start is retried with backoff.
     ///
     /// # Errors
-    /// If the configuration has a single `[program]`, and that cannot start.
+    /// If the command after `--` cannot start.
     pub fn start(&mut self, config: &Config) -> Result<(), CommandError> {
         let private = scrimp_sys::program::private_variables();
         if !private.is_empty() && !config.programs.is_empty() {
@@ -188,11 +187,10 @@ impl Programs {
         }
 
         for program in &config.programs {
-            let is_single = config.programs.len() == 1 && program.form != ProgramSyntax::List;
-            let mut supervisor = self.supervisor(program.clone(), config)?;
+            let mut supervisor = self.supervisor(program.clone())?;
             match supervisor.start() {
                 Err(error @ CommandError::Obstacle(_)) => supervisor.fail_to_start(&error),
-                Err(error) if is_single => return Err(error),
+                Err(error) if program.is_from_command_line => return Err(error),
                 Err(error) => supervisor.fail_to_start(&error),
                 Ok(()) => {}
             }
@@ -209,7 +207,7 @@ impl Programs {
         self.report.send_modify(|report| report.old_launcher = version);
 
         for (program, report) in handover.programs {
-            let Ok(mut supervisor) = self.supervisor(program, config) else { continue };
+            let Ok(mut supervisor) = self.supervisor(program) else { continue };
             supervisor.take_over(report);
             self.add(supervisor);
         }
@@ -217,9 +215,8 @@ impl Programs {
         self.apply(config, &[], &[]);
     }
 
-    fn supervisor(&mut self, program: ProgramConfig, config: &Config) -> Result<ProgramSupervisor, CommandError> {
-        let policy = if program.form == ProgramSyntax::List { RestartPolicy::Always } else { config.node.restart };
-        Ok(ProgramSupervisor::new(self.shared.clone(), self.start_launcher()?, program, policy))
+    fn supervisor(&mut self, program: ProgramConfig) -> Result<ProgramSupervisor, CommandError> {
+        Ok(ProgramSupervisor::new(self.shared.clone(), self.start_launcher()?, program))
     }
 
     fn add(&mut self, supervisor: ProgramSupervisor) {
@@ -230,7 +227,6 @@ impl Programs {
             report: supervisor.report.subscribe(),
             busy: supervisor.busy.clone(),
             requests,
-            policy: supervisor.policy,
             stop: Some(stop),
             was_database: false,
         };
@@ -298,12 +294,6 @@ impl Programs {
             if is_renamed {
                 return Err(format!(
                     "the program {old} would run a second time as {new}: keep the name {old}, or add {new} when {old} has stopped"
-                ));
-            }
-
-            if handle.policy != RestartPolicy::Always && is_kept(&old) {
-                return Err(format!(
-                    "this node exits with {old}, as node.restart said at its start: restart the node to add {new}"
                 ));
             }
         }
@@ -380,7 +370,7 @@ impl Programs {
         }
 
         for program in self.added(new) {
-            let started = self.supervisor(program.clone(), new).and_then(|mut supervisor| {
+            let started = self.supervisor(program.clone()).and_then(|mut supervisor| {
                 let started = supervisor.start().inspect_err(|error| supervisor.fail_to_start(error));
                 self.add(supervisor);
                 started
@@ -455,13 +445,8 @@ impl Programs {
     ) -> Result<oneshot::Receiver<Result<String, BackendError>>, String> {
         let name = target.config.name.clone();
         if self.handles.iter().all(|handle| handle.name() != name) {
-            let launcher = self.start_launcher().map_err(|error| error.to_string())?;
-            self.add(ProgramSupervisor::new(
-                self.shared.clone(),
-                launcher,
-                target.config.clone(),
-                RestartPolicy::Always,
-            ));
+            let supervisor = self.supervisor(target.config.clone()).map_err(|error| error.to_string())?;
+            self.add(supervisor);
         }
 
         let (reply, result) = oneshot::channel();
@@ -543,11 +528,11 @@ impl Programs {
     }
 
     /// Drains all applications, and stops each program as soon as its own applications have drained. Returns the exit
-    /// status of the program if the node has a single `[program]`, and otherwise 0.
+    /// status of the command after `--`, or 0 if there is none.
     pub async fn stop(mut self) -> u8 {
         let offering = &self.shared.offering;
         let apps = offering.apps();
-        let is_single = matches!(&self.handles[..], [only] if only.config.get().form != ProgramSyntax::List);
+        let has_command = self.handles.iter().any(|handle| handle.config.get().is_from_command_line);
 
         let mut without_program = offering.names();
         let mut stops = Vec::new();
@@ -570,7 +555,7 @@ impl Programs {
         let (_, (), exits) =
             tokio::join!(join_all(stops), drain(offering, &without_program), self.supervisors.collect::<Vec<_>>());
         match exits.first() {
-            Some((_, status)) if is_single => *status,
+            Some((_, status)) if has_command => *status,
             _ => 0,
         }
     }

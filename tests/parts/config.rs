@@ -565,8 +565,14 @@ fn main_file_with_its_former_name_is_refused() {
 
 #[test]
 fn former_keys_are_refused_with_their_new_form() {
-    let cases =
-        [("[lb]\n[lb.https]\nmode = 'off'", "config.toml:2:5: lb.https: this table has a new name: write [lb.acme]")];
+    let cases = [
+        ("[lb]\n[lb.https]\nmode = 'off'", "config.toml:2:5: lb.https: this table has a new name: write [lb.acme]"),
+        ("\n[program]\ncommand = ['true']", "config.toml:2:2: program: write [[program]] with a name"),
+        (
+            "[node]\nrestart = 'always'",
+            "config.toml:2:1: node.restart: remove this key: a [[program]] is always restarted, and --restart is for",
+        ),
+    ];
     for (text, expected) in cases {
         let etc = Etc::new();
         etc.write("config.toml", text);
@@ -729,7 +735,7 @@ fn spec_has_the_defaults_of_a_table() {
 }
 
 #[test]
-fn automatic_port_and_restarts_need_a_program() {
+fn automatic_port_needs_a_program() {
     let etc = Etc::new();
     let auto = etc.check(&Arguments::apps(&["web:auto", "db:auto/tcp,listen=5432"])).unwrap();
     let seen: Vec<_> = auto.apps.iter().map(|app| (app.has_auto_port, app.app.listen)).collect();
@@ -737,52 +743,80 @@ fn automatic_port_and_restarts_need_a_program() {
     let text = etc.mistakes(&Arguments::apps(&["db:auto/tcp"]));
     assert!(text.contains("listen is missing: with port auto, specify the port"), "{text}");
 
-    let load = |restart, has_program| {
-        Arguments::apps(&["web:auto"]).with(etc.0.path(), |sources| {
-            let sources = Sources { restart, has_program, ..*sources };
-            scrimp_config::load(&sources, Purpose::Run(Role::Backend)).map_err(|mistakes| mistakes.to_string())
-        })
-    };
-    let policies = [None, Some("on-failure"), Some("always")].map(|word| load(word, true).unwrap().node.restart);
-    let after_0_and_3 = policies.map(|policy| [0, 3].map(|status| policy.restarts_after(status)));
-    assert_eq!(after_0_and_3, [[false, false], [false, true], [true, true]]);
-    let text = load(Some("often"), true).unwrap_err();
-    assert!(text.contains("--restart: \"often\" is not known here: use never, on-failure or always"), "{text}");
-    let text = load(Some("always"), false).unwrap_err();
-    let starts_none = "scrimp starts no program here";
-    assert!(text.contains(&format!("--restart: {starts_none}")), "{text}");
-    assert!(text.contains(&format!("--app \"web:auto\": port: {starts_none}")), "{text}");
+    let text = load_backend("", None, &[]).unwrap_err();
+    assert!(text.contains("--app \"web:auto\": port: scrimp starts no program here"), "{text}");
+}
+
+/// A program for [`load_backend`].
+const PROGRAM: &str = "[[program]]\nname = 'shop'\ncommand = ['node', 'a b']\n";
+
+/// Reads the configuration of `scrimp backend --app web:auto`, with `text` as its main file.
+fn load_backend(text: &str, restart: Option<&str>, command: &[&str]) -> Result<Config, String> {
+    let etc = Etc::new();
+    etc.write("config.toml", text);
+    let command: Vec<std::ffi::OsString> = command.iter().map(Into::into).collect();
+
+    Arguments::apps(&["web:auto"]).with(etc.0.path(), |sources| {
+        let sources = Sources { restart, command: &command, has_program: false, ..*sources };
+        scrimp_config::load(&sources, Purpose::Run(Role::Backend)).map_err(|mistakes| mistakes.to_string())
+    })
 }
 
 #[test]
-fn program_comes_from_the_file_and_its_command_also_from_the_flag() {
-    let etc = Etc::new();
-    let load = |text: &str, command: &[&str]| {
-        etc.write("config.toml", text);
-        let command: Vec<std::ffi::OsString> = command.iter().map(Into::into).collect();
-        Arguments::apps(&["web:auto"]).with(etc.0.path(), |sources| {
-            let sources = Sources { command: &command, has_program: false, ..*sources };
-            scrimp_config::load(&sources, Purpose::Run(Role::Backend)).map_err(|mistakes| mistakes.to_string())
-        })
-    };
-    let file = "[program]\ncommand = [\"node\", \"a b\"]\ndirectory = \"/srv\"\nenvironment-file = \"env\"\n";
-    let config = load(file, &[]).unwrap();
+fn restart_flag_is_only_for_a_command_after_the_dashes() {
+    let policy = |word| load_backend("", word, &["./server"]).unwrap().programs[0].restart;
+    let policies = [None, Some("on-failure"), Some("always")].map(policy);
+    let after_0_and_3 = policies.map(|policy| [0, 3].map(|status| policy.restarts_after(status)));
+    assert_eq!(after_0_and_3, [[false, false], [false, true], [true, true]]);
+
+    let text = load_backend("", Some("often"), &["./server"]).unwrap_err();
+    assert!(text.contains("--restart: \"often\" is not known here: use never, on-failure or always"), "{text}");
+
+    for (file, word) in [("", "always"), ("", "never"), (PROGRAM, "always"), (PROGRAM, "never")] {
+        let text = load_backend(file, Some(word), &[]).unwrap_err();
+        assert!(text.contains("--restart: this is only for a command after --"), "{text}");
+    }
+}
+
+#[test]
+fn program_comes_from_the_file_or_from_the_command_line() {
+    let config = load_backend(&format!("{PROGRAM}directory = '/srv'\nenvironment-file = 'env'"), None, &[]).unwrap();
     let program = config.programs[0].process.clone();
+    let environment_file = config.files[0].with_file_name("env");
     assert_eq!(program.command, ["node", "a b"]);
-    assert_eq!((program.directory, program.environment_file), (Some("/srv".into()), Some(etc.path("env"))));
-    assert_eq!(config.node.restart, scrimp_config::RestartPolicy::Always);
-    let config = load(file, &["./server"]).unwrap();
-    assert_eq!(config.node.restart, scrimp_config::RestartPolicy::Never);
+    assert_eq!((program.directory, program.environment_file), (Some("/srv".into()), Some(environment_file)));
+    assert_eq!(config.programs[0].restart, scrimp_config::RestartPolicy::Always);
+    assert!(load_backend(&format!("[lb]\n{PROGRAM}user = 'shop'"), None, &[]).is_ok());
+
+    let config = load_backend("", None, &["./server"]).unwrap();
     assert_eq!(config.programs[0].process.command, ["./server"]);
-    assert!(load(&format!("[lb]\n{file}user = \"shop\""), &[]).is_ok());
-    for (text, expected) in [
-        ("[program]\ncommand = \"node server.js\"", "program.command: expected a list"),
-        ("[program]\ncommand = []", "program.command: expected a list"),
-        ("[program]\nuser = \"shop\"", "command is missing"),
-        (format!("[lb]\n{file}").as_str(), "program.user: this machine is a balancer"),
-    ] {
-        let error = load(text, &[]).unwrap_err();
+    assert_eq!(config.programs[0].name.as_str(), "web");
+
+    let cases: [(&str, &[&str], &str); 7] = [
+        ("[[program]]\nname = 'a'\ncommand = 'node server.js'", &[], "program[1].command: expected a list"),
+        ("[[program]]\nname = 'a'\ncommand = []", &[], "program[1].command: expected a list"),
+        ("[[program]]\nname = 'a'\nuser = 'shop'", &[], "command is missing"),
+        ("[program]\ncommand = ['true']", &[], "write [[program]] with a name"),
+        (&format!("[lb]\n{PROGRAM}"), &[], "program[1].user: this machine is a balancer"),
+        ("[lb]", &["./server"], "needs a user of its own: replace the command after -- with a [[program]]"),
+        (PROGRAM, &["./server"], "[[program]] cannot be combined with a command after --"),
+    ];
+    for (text, command, expected) in cases {
+        let error = load_backend(text, None, command).unwrap_err();
         assert!(error.contains(expected) && error.ends_with("1 error in the configuration"), "{error}");
+    }
+}
+
+/// The launcher would accept a program without a name under any name.
+#[test]
+fn launcher_gets_no_table_without_a_name() {
+    let etc = Etc::new();
+    for (text, is_accepted) in
+        [(PROGRAM, true), ("[[program]]\ncommand = ['true']", false), ("[program]\ncommand = ['true']", false)]
+    {
+        etc.write("config.toml", text);
+        let processes = Arguments::default().with(etc.0.path(), scrimp_config::processes);
+        assert_eq!(processes.is_ok(), is_accepted, "{text}");
     }
 }
 

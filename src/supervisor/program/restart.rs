@@ -310,7 +310,7 @@ impl ProgramSupervisor {
         }
     }
 
-    /// Returns whether `app` is a database that this program serves. A `[program]` has all applications of its file,
+    /// Returns whether `app` is a database that this program serves. The command after `--` has all applications,
     /// even a Postgres that systemd runs. So a database does not count if another process listens at its fixed port.
     fn is_own_database(&self, app: &AppConfig) -> bool {
         let has_fixed_port = !app.has_auto_port && app.socket.is_none();

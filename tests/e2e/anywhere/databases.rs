@@ -257,8 +257,8 @@ def app(environ, start):
     start('200 OK', [('content-length', str(len(body)))]); return [body]";
     fs::write(directory.path().join("shop.py"), app).unwrap();
     let config = format!(
-        "[program]\ncommand = ['gunicorn', '--threads=4', '--bind=127.0.0.1:8000', 'shop:app']\ndirectory = {:?}\n\
-         [[app]]\nname = 'shop'\nport = 8000\ndomains = ['example.com']",
+        "[[program]]\nname = 'shop'\ncommand = ['gunicorn', '--threads=4', '--bind=127.0.0.1:8000', 'shop:app']\n\
+         directory = {:?}\n[[app]]\nname = 'shop'\nport = 8000\ndomains = ['example.com']",
         directory.path()
     );
     let mut all = Machines::start(&[POSTGRES], "", &config);

@@ -325,7 +325,8 @@ fn deploy_of_an_http_service_fails_no_request() {
     let script = "require('http').createServer((request, response) => response.end(request.socket.remoteAddress))\
                   .listen(process.env.PORT, '127.0.0.1')";
     let config = format!(
-        "[program]\ncommand = ['node', '-e', {script:?}]\n[[app]]\nname = 'api'\nport = 'auto'\ninternal = true"
+        "[[program]]\nname = 'api'\ncommand = ['node', '-e', {script:?}]\n\
+         [[app]]\nname = 'api'\nport = 'auto'\ninternal = true"
     );
     let (api, web) =
         (start(&cluster, "api", "--offer api", &config), start(&cluster, "web", "--use api", &use_at("api", port)));
@@ -388,7 +389,7 @@ fn program_waits_while_its_port_is_taken() {
     let thief = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).unwrap();
     let started = trio.cluster.path("started");
     let program =
-        format!("[program]\nname = 'jobs'\ncommand = ['sh', '-c', ': > {}; exec sleep 1000']\n", started.display());
+        format!("[[program]]\nname = 'jobs'\ncommand = ['sh', '-c', ': > {}; exec sleep 1000']\n", started.display());
     let node = start(&trio.cluster, "jobs", "--use db", &(program + &use_at("db", port)));
     node.wait_problem(&["program jobs", "does not run", &format!("127.0.0.1:{port}"), "taken"]);
     node.expect("restart", 1, &["nothing has changed", "taken"]);
@@ -588,7 +589,8 @@ fn program_waits_for_a_socket_that_cannot_be_created() {
     let trio = Trio::start("");
     let (socket, started) = (trio.cluster.path("later/db.sock"), trio.cluster.path("started"));
     let config = format!(
-        "[program]\nname = 'jobs'\ncommand = ['sh', '-c', ': > {}; exec sleep 1000']\n[[use]]\napp = 'db'\nsocket = {socket:?}",
+        "[[program]]\nname = 'jobs'\ncommand = ['sh', '-c', ': > {}; exec sleep 1000']\n\
+         [[use]]\napp = 'db'\nsocket = {socket:?}",
         started.display()
     );
     let node = start(&trio.cluster, "jobs", "--use db", &config);

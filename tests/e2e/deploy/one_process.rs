@@ -313,7 +313,7 @@ fn database_waits_for_a_process_that_survives_sigkill() {
     assert!(!cluster.path("twice").exists());
 }
 
-/// A `[program]` has all applications of its file, even those that another service serves.
+/// The command after `--` has all applications, even those that another service serves.
 #[test]
 fn database_of_another_service_does_not_prevent_the_overlap() {
     let cluster = Cluster::new();

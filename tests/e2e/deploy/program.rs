@@ -102,7 +102,8 @@ fn node_that_ends_with_its_program_logs_the_reason() {
 #[test]
 fn program_from_the_file_is_started_again_after_status_0() {
     let cluster = Cluster::new();
-    let mut backend = cluster.start("backend", "a", "[program]\ncommand = [\"true\"]", &["--app", "web:1"]);
+    let mut backend =
+        cluster.start("backend", "a", "[[program]]\nname = 'web'\ncommand = [\"true\"]", &["--app", "web:1"]);
     backend.wait_problem(&["true exited with status 0", ", started again "]);
     backend.end();
 }
@@ -342,7 +343,7 @@ fn ask_launcher_to_read(cluster: &Cluster) -> (Child, UnixStream) {
 #[ignore = "needs namespaces"]
 fn launcher_refuses_other_settings_than_the_node_has_read() {
     let cluster = Cluster::new();
-    fs::write(cluster.path("a.toml"), "[program]\ncommand = [\"true\"]").unwrap();
+    fs::write(cluster.path("a.toml"), "[[program]]\nname = 'web'\ncommand = [\"true\"]").unwrap();
     let (mut launcher, mut socket) = ask_launcher_to_read(&cluster);
     let mut bytes = [0; 1024];
     let length = socket.read(&mut bytes).unwrap();

@@ -38,7 +38,8 @@ seeds = ["10.0.0.1:7377"]
 [[app]]
 name = "web"
 port = "auto"
-[program]
+[[program]]
+name = "web"
 command = ["./shop"]
 directory = "/srv/shop/current"
 environment-file = "/etc/shop.env"
@@ -47,7 +48,7 @@ END
 # On a machine with the cluster key, the program needs a user of its own.
 status=0; scrimp backend 2> /tmp/said || status=$?
 [ $status = 78 ]
-grep 'program.user: this machine is a balancer' /tmp/said
+grep 'program.1..user: this machine is a balancer' /tmp/said
 echo 'user = "shop"' >> $config
 scrimp check --role backend | grep 'program web: ./shop, as the user shop'
 systemctl start scrimp-lb scrimp-backend
@@ -71,7 +72,7 @@ get 'scrimp%20status%202%3E%261' | grep 'as a member of the group scrimp'
 wait_for 'journalctl -t web | grep "shop is in /srv/shop/1"'
 journalctl -u scrimp-backend | grep 'shop is in /srv/shop/1'
 
-# A wrong [program] changes nothing.
+# A wrong [[program]] changes nothing.
 cp $config /tmp/right
 wrong() { sed "$1" /tmp/right > $config; refused "nothing has changed: .*$2"; }
 wrong 's/user = "shop"/user = "root"/' 'the user root has all permissions'
@@ -111,7 +112,7 @@ cp /tmp/right $config
 kill "$program"
 wait_for '[ "$(field pid)" != "$program" ] && [ "$(get printenv%20GREETING)" = "one two" ]'
 
-# A restart follows the link, and reads [program] and the variables again.
+# A restart follows the link, and reads [[program]] and the variables again.
 ln -sfn 2 /srv/shop/current
 echo GREETING=three > /etc/shop.env
 sed 's/user = "shop"/user = "scrimp-program"/' /tmp/right > $config
@@ -128,6 +129,10 @@ wait_for '[ "$(systemctl show --property NRestarts --value scrimp-backend)" = 1 
 systemctl stop scrimp-backend
 [ "$(systemctl show --property Result --value scrimp-backend)" = success ]
 if pgrep -u scrimp-program; then exit 1; fi
+
+# A command after -- has no user of its own, so it needs a file without [lb].
+sed '/^.lb.$/d; /^..program..$/,$d' /tmp/right > $config
+cd /
 
 # In root's shell, the program gets none of its open files, and cannot read what root types.
 echo of-root > /root/secret

@@ -82,13 +82,11 @@ fn check_names_each_mistake_in_a_list_of_programs() {
     let app = |keys: &str| format!("{two}[[app]]\nname = 'web'\n{keys}\n");
     for (text, expected) in [
         ("[[program]]\ncommand = ['true']".to_owned(), "name is missing"),
-        ("[program]\ncommand = ['true']\n[[app]]\nname = 'a'\nport = 1\nfiles = '/'".to_owned(), "name is missing"),
         (one("Shop", ""), "program name \"Shop\" is not valid"),
         (one("a", "") + &one("a", "user = 'nobody'"), "the name a is taken"),
         ((0..17).map(|at| one(&format!("p{at}"), "user = 'nobody'")).collect(), "17 programs are more than 16"),
         (one("a", "") + &one("b", ""), "user is missing"),
         (one("a", "stop-timeout = '2h'"), "stop-timeout"),
-        (one("a", "") + "[node]\nrestart = 'always'", "always started again"),
         (app("port = 'auto'\nprogram = 'shob'"), "did you mean shop?"),
         (app("port = 'auto'"), "program is missing"),
         (
@@ -121,7 +119,7 @@ fn each_process_gets_term_and_its_time_whatever_its_wrapper_does() {
     ];
     thread::scope(|scope| {
         for (name, script) in wrappers {
-            let config = format!("[program]\n{}{}", keys(&site, name, script), app(&site, name, ""));
+            let config = format!("[[program]]\n{}{}", keys(&site, name, script), app(&site, name, ""));
             let (site, mut backend) = (&site, site.cluster.start("backend", name, &config, &[]));
             scope.spawn(move || {
                 wait_until_served(site, name);
@@ -141,7 +139,7 @@ fn worker_finishes_its_job_and_never_runs_twice() {
     // As in RQ, the job has a session of its own, and SIGTERM would kill it. The helper ignores SIGTERM.
     let script = "echo start >> log; trap 'wait $job; exit' TERM; (trap '' TERM; exec flock -n lock sleep 1000) & \
                   setsid sh -c 'echo job >> log; until [ -e go ]; do sleep 0.05; done; echo done >> log' & job=$!; wait";
-    let config = format!("[program]\n{}stop-timeout = '3s'", keys(&site, "jobs", script));
+    let config = format!("[[program]]\n{}stop-timeout = '3s'", keys(&site, "jobs", script));
     let backend = site.cluster.start("backend", "a", &config, &[]);
     let log = || fs::read_to_string(site.cluster.path("work/log")).unwrap_or_default();
     eventually("the job runs", || log() == "start\njob\n");
@@ -154,7 +152,7 @@ fn worker_finishes_its_job_and_never_runs_twice() {
     assert_eq!(log(), "start\njob\ndone\n".repeat(2));
     assert!(!backend.log().contains("exited with"), "{}", backend.log());
 
-    fs::write(&backend.config, format!("[program]\n{}stop-timeout = '1s'", keys(&site, "jobs", "echo broken")))
+    fs::write(&backend.config, format!("[[program]]\n{}stop-timeout = '1s'", keys(&site, "jobs", "echo broken")))
         .unwrap();
     backend.expect("restart", 1, &["exited with status 0", "the last good release starts again", "| broken"]);
 }
@@ -164,7 +162,7 @@ fn worker_finishes_its_job_and_never_runs_twice() {
 fn worker_that_keeps_exiting_causes_an_alert() {
     let hook = Recorder::named("hook");
     let site = site(&format!("[lb.alerts]\nwebhook = 'http://{}/'\nafter = '1s'", hook.address));
-    let config = format!("[program]\n{}", keys(&site, "jobs", "[ -e go ] && exec sleep 1000; exit 3"));
+    let config = format!("[[program]]\n{}", keys(&site, "jobs", "[ -e go ] && exec sleep 1000; exit 3"));
     let backend = site.cluster.start("backend", "a", &config, &[]);
     site.lb.wait_problem(&["the worker jobs on a keeps exiting", "journalctl -t jobs"]);
     eventually("an alert", || hook.requests().iter().any(|alert| alert.message.text().contains("worker jobs on a")));
@@ -255,7 +253,8 @@ fn another_user_gets_neither_the_port_of_a_program_nor_a_place_among_its_process
 fn port_of_a_crashed_program_gets_no_request() {
     let site = site("");
     let script = "[ -e crashed ] && exec sleep 1000; exec node server.js";
-    let config = format!("[program]\n{}{}", keys(&site, "shop", script), app(&site, "shop", "health.interval = '1m'"));
+    let config =
+        format!("[[program]]\n{}{}", keys(&site, "shop", script), app(&site, "shop", "health.interval = '1m'"));
     let backend = site.cluster.start("backend", "a", &config, &[]);
     wait_until_served(&site, "shop");
     fs::write(site.cluster.path("work/crashed"), "").unwrap();
@@ -294,7 +293,7 @@ fn upgrade_of_the_only_backend_keeps_its_program_and_fails_no_request() {
         fs::write(site.cluster.path("work/server.js"), SERVER.replace("127.0.0.1", address)).unwrap();
         fs::write(site.cluster.path("work/index.html"), "files").unwrap();
         let apps = app(&site, "shop", "") + &app(&site, "files", &format!("files = {:?}", site.cluster.path("work")));
-        let config = format!("[program]\n{}{apps}", keys(&site, "shop", "exec node server.js"));
+        let config = format!("[[program]]\n{}{apps}", keys(&site, "shop", "exec node server.js"));
         let bind = format!("127.0.0.1:{}", support::free_port());
         let mut backend = site.cluster.start("backend", "a", &config, &["--bind", &bind]);
         ["shop", "files"].iter().for_each(|name| wait_until_served(&site, name));
@@ -374,7 +373,7 @@ fn version_without_a_programs_command_or_flag_does_not_take_over() {
     let site = site("");
     let config = |words: &str| {
         let command: Vec<String> = [support::program()].into_iter().chain(words.split(' ').map(String::from)).collect();
-        format!("[program]\ncommand = {command:?}\n{}", app(&site, "shop", ""))
+        format!("[[program]]\nname = 'shop'\ncommand = {command:?}\n{}", app(&site, "shop", ""))
     };
     let bind = format!("127.0.0.1:{}", support::free_port());
     let backend = site.cluster.start("backend", "a", &config("demo-app --name shop"), &["--bind", &bind]);
@@ -438,7 +437,7 @@ fn eight_idle_programs_add_little_memory() {
 fn watch_is_the_length_of_a_workers_trial() {
     let site = site("");
     let script = "if [ -e ran ]; then sleep 6; exit 3; fi; touch ran; exec sleep 1000";
-    let backend = site.cluster.start("backend", "a", &format!("[program]\n{}", keys(&site, "jobs", script)), &[]);
+    let backend = site.cluster.start("backend", "a", &format!("[[program]]\n{}", keys(&site, "jobs", script)), &[]);
     eventually("the worker runs", || site.cluster.path("work/ran").exists());
     backend.wait_ready().expect("restart --watch 1m", 1, &["exited with status 3"]);
 }

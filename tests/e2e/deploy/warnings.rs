@@ -165,7 +165,8 @@ fn status_lists_a_site_with_two_releases() {
         let directory = cluster.path(release);
         fs::create_dir_all(&directory).unwrap();
         let command = format!("exec {} demo-app --name {name} --listen 127.0.0.1:$PORT", program());
-        let config = format!("[program]\ncommand = ['sh', '-c', '{command}']\ndirectory = {directory:?}");
+        let config =
+            format!("[[program]]\nname = 'web'\ncommand = ['sh', '-c', '{command}']\ndirectory = {directory:?}");
         cluster.start("backend", name, &config, &["--app", &format!("web:auto,listen={listen},domain=shop.example")])
     };
 

@@ -43,7 +43,7 @@ impl Machine {
         };
         let variables = format!("PYTHONDONTWRITEBYTECODE=1 NODE_PATH={modules} REQUESTS={}", requests.display());
         let (script, current) = (format!("{variables} exec {command}"), directory.join("current"));
-        let config = format!("[program]\ncommand = ['sh', '-c', {script:?}]\ndirectory = {current:?}");
+        let config = format!("[[program]]\nname = 'web'\ncommand = ['sh', '-c', {script:?}]\ndirectory = {current:?}");
         let health = if matches!(framework, Framework::Django) { "" } else { ",health=/up" };
         let app = site.web(format!("auto,domain={HOST},domain=a.example{health}{keys}"));
         Self { node: site.cluster.start("backend", name, &config, &["--app", &app]), directory }

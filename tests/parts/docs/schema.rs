@@ -21,7 +21,7 @@ const DIGITS: &str = "^[0-9]+$";
 /// Keys that the parser knows only in order to report that they belong in a rule.
 const MISPLACED: [&str; 5] = ["app.exact", "app.extensions", "app.methods", "app.redirect", "app.respond"];
 /// Keys that are required only in some tables. The schemas leave them to `scrimp check`.
-const CONDITIONAL: [&str; 5] = ["app.name", "app.port", "program.command", "program.name", "use.port"];
+const CONDITIONAL: [&str; 3] = ["app.name", "app.port", "use.port"];
 
 /// Returns alternatives for the other lines that the key at `path` needs in its table. A value is valid if the parser
 /// accepts it with one of them.

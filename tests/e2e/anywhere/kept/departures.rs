@@ -95,7 +95,7 @@ fn other_user_gets_no_byte_over_a_kept_connection() {
         // The backend checks the peer only for a program that it runs as an ordinary user. This test listens in that
         // program's place, which root may do.
         let mut site = Site::new(&format!("workers = 1\n{}", Via::Tunnel.setting()));
-        let config = "[program]\ncommand = ['sleep', '1000']\nuser = 'daemon'\ndirectory = '/'";
+        let config = "[[program]]\nname = 'web'\ncommand = ['sleep', '1000']\nuser = 'daemon'\ndirectory = '/'";
         let backend = site.cluster.start("backend", "main", config, &["--app", &site.web("auto")]);
         let status = backend.wait_json("/v1/status", "an application", |status| status["local_apps"][0].is_object());
         let address = format!("127.0.0.1:{}", status["local_apps"][0]["port"]);
