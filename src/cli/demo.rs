@@ -1,6 +1,9 @@
 //! `scrimp demo`: runs a cluster on this machine. A balancer and some backends run as processes on loopback, with
 //! encrypted gossip and a temporary directory as seed store. While requests run, the demo kills a backend and starts
 //! it again. Then it deploys a good version and two bad ones. scrimp rolls back the first, and refuses the second.
+//!
+//! Each deploy here is only the step `restart` of `scrimp deploy`. The other steps need root: they accept only a release
+//! that root owns, and write to `/run` and `/etc/scrimp`.
 
 pub mod app;
 mod load;
@@ -231,7 +234,7 @@ impl Tour<'_> {
             let restart = post_restart(&self.processes.node(name), None, Some(GOOD_WATCH), TIMEOUT).await;
             restart.with_context(|| format!("the deploy to {name} has failed"))?;
             self.load.served_by(name, GOOD.version).await?;
-            self.printer.print(&format!("{name}: scrimp restart --watch {GOOD_WATCH:?}: version 2 serves"))?;
+            self.printer.print(&format!("{name}: version 2 serves, after a watch of {GOOD_WATCH:?}"))?;
         }
 
         self.print_counts()?;
@@ -241,7 +244,7 @@ impl Tour<'_> {
     /// Deploys a faulty version to one backend, and waits until scrimp has rolled it back.
     async fn deploy_bad(&self, name: &str, fault: Fault) -> anyhow::Result<()> {
         self.processes.install(name, Release { version: BAD_VERSION, fault: Some(fault) })?;
-        self.printer.print(&format!("{name}: scrimp restart --watch {BAD_WATCH:?}"))?;
+        self.printer.print(&format!("{name}: deploying, with a watch of {BAD_WATCH:?}"))?;
 
         let reason = match post_restart(&self.processes.node(name), None, Some(BAD_WATCH), TIMEOUT).await {
             Ok(text) => anyhow::bail!("{name} has kept the bad version: {text}"),
@@ -269,7 +272,8 @@ impl Tour<'_> {
         };
 
         self.processes.install(name, GOOD)?;
-        self.printer.print(&format!("{name}: scrimp restart\n  {}", reason.lines().next().unwrap_or_default()))?;
+        self.printer
+            .print(&format!("{name}: the deploy is refused\n  {}", reason.lines().next().unwrap_or_default()))?;
         self.print_counts()
     }
 
