@@ -183,11 +183,9 @@ fn instructions(invitation: &Invitation, args: &args::Invite, permissions: Optio
 
     match invitation.kind() {
         InvitationKind::Once { addresses, role, .. } => {
-            let flags = match role {
-                Role::Balancer => format!("--lb, and {apps} if an application runs there"),
-                Role::Backend => {
-                    format!("{apps} for each application, and -- COMMAND if scrimp should start its program")
-                }
+            let next_step = match role {
+                Role::Balancer => format!("Add --lb, and {apps} if an application runs there"),
+                Role::Backend => format!("Then use `scrimp deploy`, or add {apps} if an application runs there"),
             };
             let gives = match role {
                 Role::Balancer => "the cluster key",
@@ -203,16 +201,16 @@ fn instructions(invitation: &Invitation, args: &args::Invite, permissions: Optio
             };
 
             format!(
-                "Run this command as root on the new machine, within {time}. It works once. Add {flags}. Keep it \
+                "Run this command as root on the new machine, within {time}. It works once. {next_step}. Keep it \
                  secret: it gives {gives}. `scrimp invite --revoke {id}` revokes it.\n{HIDE}\nThe machine will connect \
                  to {}. {condition} set node.advertise here.",
                 shown.join(" or "),
             )
         }
         InvitationKind::Reusable { seeds, .. } => format!(
-            "Run this command as root on any number of machines, and add {apps}. Keep it secret: it works until you run \
-             `scrimp revoke {id}`, which also removes its machines, or replace the cluster key.\n{HIDE}\nThe machines \
-             look for balancers at {}.",
+            "Run this command as root on any number of machines. Then use `scrimp deploy`, or add {apps} if an \
+             application runs there. Keep it secret: it works until you run `scrimp revoke {id}`, which also removes \
+             its machines, or replace the cluster key.\n{HIDE}\nThe machines look for balancers at {}.",
             seeds.join(", ")
         ),
     }

@@ -113,8 +113,9 @@ Then, on the machine that receives the requests:
   scrimp init                                  create the cluster, and start the balancer
   scrimp invite                                print an invitation for the next machine
 
-And on each machine that runs the application, with that invitation:
-  scrimp join scrimp1-... --app web:auto,domain=example.com -- ./server
+And on each machine that runs the application:
+  scrimp join -                                paste the invitation
+  scrimp deploy web /srv/web/v1                run the release there, as its scrimp.toml says
   scrimp status                                members, applications and problems
 
 Exit status: 0 success, 1 error at run time, 2 wrong usage, 3 `scrimp status` shows a problem,
@@ -360,8 +361,9 @@ A balancer's own drain ends at its next start, except that of a database.")]
 Examples:
   scrimp restart                   also reads its settings and its environment file again
   scrimp restart shop jobs         in this order, until one fails
-  scrimp restart --watch 30s       rolls back if the new program responds with errors
   scrimp restart --deadline 2m     for a program that starts slowly, or for long downloads
+
+For a new release, use `scrimp deploy`. It replaces each program in the same way.
 
 With port auto, a new program starts alongside the old one. When it has passed its health check and
 its smoke test, it gets all new requests. If it does not pass, nothing has changed. The old one gets
@@ -412,12 +414,11 @@ Exit status: that of COMMAND, or 78 if this machine has no such program.")]
     /// Add a site to this machine, from flags
     #[command(after_help = "\
 Examples:
-  scrimp add blog --app blog:auto,domain=blog.example.com --user blog -- ./server
-  scrimp add jobs --user shop --stop-timeout 5m -- rq worker      a worker has no application
-  scrimp add docs --app docs:auto,domain=docs.example.com,files=/srv/docs
+  scrimp add web --app web:8080,domain=example.com      for an application that runs already
+  scrimp add db --app db:5432/tcp,internal=true
 
-It starts the site like `scrimp deploy`, and then writes /etc/scrimp/sites.d/NAME.toml.
-`scrimp delete NAME` removes it.
+This is a short form of a site file. It starts the site, and writes /etc/scrimp/sites.d/NAME.toml.
+`scrimp delete NAME` removes it. For a site that gets new releases, use `scrimp deploy`.
 SPEC is described in `scrimp backend --help`.
 
 Exit status: 0 if it was added, 78 for an invalid setting, 1 for other errors. After an error,
@@ -523,9 +524,8 @@ Examples:
 It listens at 127.0.0.1 and the port in $PORT. Only the scripts directly in DIRECTORY run,
 and those below --scripts. No source and no dot file is sent. index.php gets all unknown paths.
 
-Example:
-  scrimp add blog --app blog:auto,domain=blog.example.com --user blog --directory /srv/blog \\
-    -- scrimp php . --scripts /wp-admin")]
+Example, in a [[program]] of scrimp.toml:
+  command = [\"scrimp\", \"php\", \"public\", \"--scripts\", \"/wp-admin\"]")]
     Php(Php),
     /// Become the PHP-FPM of `scrimp php`
     #[command(hide = true)]
