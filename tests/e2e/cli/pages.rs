@@ -1,11 +1,12 @@
 //! Runs the commands of the README and of some guides verbatim. Each `sh` block runs on the machines that the comment
 //! above it lists, such as `<!-- on 10.0.0.11 10.0.0.12 -->`. They have a real systemd and get the real package.
 //!
-//! The tests replace only what a reader replaces: the CPU architecture, the domain, the bucket and the invitation.
+//! The tests replace only what a reader replaces: the CPU architecture, the domains, the bucket and the invitation.
 
 mod cache;
 mod domains;
 mod fleet;
+mod gitea;
 mod php;
 mod versions;
 
@@ -30,6 +31,8 @@ const SEED_STORES: &str = include_str!("../../../deploy/docs/seed-stores.md");
 
 /// The reader's domain. scrimp orders no certificate for `example.com`.
 const DOMAIN: &str = "my-first-site.com";
+/// The reader's domain in place of `example.org`.
+const OTHER_DOMAIN: &str = "my-other-site.org";
 /// The balancer's second address. It is reserved for benchmarks, and scrimp counts it as public.
 const PUBLIC: &str = "198.18.0.1";
 const LB: &str = "10.0.0.1";
@@ -37,6 +40,8 @@ const LB: &str = "10.0.0.1";
 const BACKENDS: [(&str, &str); 2] = [("web-1", "10.0.0.11"), ("web-2", "10.0.0.12")];
 /// The placeholder for an invitation in the documentation.
 const INVITATION: &str = "scrimp1-...";
+/// The page of the README's site after its second deploy.
+const SECOND_VERSION: &str = "Hello from web-1\nThis is version 2\n";
 /// Timeout for a site to respond. It is only reached if something is broken.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -86,7 +91,8 @@ fn paste(lab: &Lab, blocks: &[Block]) -> String {
     let (mut all, mut invitations) = (String::new(), VecDeque::<String>::new());
     for block in blocks {
         for machine in &block.machines {
-            let mut script = block.script.replace("x86_64", std::env::consts::ARCH).replace("example.com", DOMAIN);
+            let script = block.script.replace("x86_64", std::env::consts::ARCH);
+            let mut script = script.replace("example.com", DOMAIN).replace("example.org", OTHER_DOMAIN);
             if script.contains(INVITATION) {
                 script = script.replace(INVITATION, &invitations.pop_front().expect("no invitation was printed"));
             }
@@ -146,27 +152,44 @@ fn first_cluster_of_the_readme_works_and_survives_a_reboot() {
     boot_laptop(&lab);
     let output = paste(&lab, &readme_clusters().0);
     assert!(output.contains("Hello from web-1\n") && output.contains(&format!(" for {DOMAIN}\n")));
-    visit_around_a_reboot(&lab, backends);
+    assert_eq!(visit_around_a_reboot(&lab, backends), [SECOND_VERSION; 2]);
 }
 
+/// Starts a load of at most 25 requests a second. Each connection sends five of them.
+const START_LOAD: &str = "wait_for 'get /'; repeat get '/?[1-5]' --fail-early";
+
+/// Ends the load when it has reached the second version, and checks that no request has failed.
+const END_LOAD: &str = "wait_for 'grep -q \"version 2\" /tmp/done'; stop; diff /dev/null /tmp/failed";
+
 #[test]
-#[ignore = "interop: needs root for systemd"]
-fn bucket_cluster_of_the_readme_serves_through_nginx() {
+#[ignore = "interop: needs root for systemd, and SeaweedFS"]
+fn bucket_cluster_of_the_readme_deploys_through_nginx_without_a_failed_request() {
     let backends = &BACKENDS[..1];
     let lab = empty_machines(backends);
     lab.create("store", &["10.0.0.50"]);
-    lab.copy("store", &require::tool("moto"), "/opt/moto");
-    lab.run("store", include_str!("pages/bucket.sh"));
+    lab.copy("store", &require::tool("seaweedfs/bin/weed"), "/root/weed");
+    fleet::run(&lab, "store", include_str!("pages/bucket.sh"));
     for machine in [LB, BACKENDS[0].1] {
         lab.run(machine, &format!("curl -fsSL {RELEASE}/install.sh | sh"));
     }
     paste(&lab, &blocks(SEED_STORES));
-    let mut cluster = readme_clusters().1;
-    let store = "endpoint=http://10.0.0.50:9000&credentials=/etc/scrimp/s3.credentials&region=";
+
+    // The page sets up only the balancer, and refers to the first cluster for the rest.
+    let (mut first_cluster, mut cluster) = readme_clusters();
+    let store = "endpoint=http://10.0.0.50:8333&credentials=/etc/scrimp/s3.credentials&region=";
     cluster[0].script = cluster[0].script.replace("region=", store);
+    let second_deploy = first_cluster.pop().unwrap();
+    cluster.extend(first_cluster.into_iter().skip_while(|block| !block.script.contains(INVITATION)));
+
     let output = paste(&lab, &cluster);
     assert!(output.contains("write, list, read and delete work") && !output.contains("not written yet"));
-    visit_around_a_reboot(&lab, backends);
+    assert!(output.contains("Hello from web-1\n"));
+
+    fleet::run(&lab, "store", START_LOAD);
+    paste(&lab, &[second_deploy]);
+    fleet::run(&lab, "store", END_LOAD);
+
+    assert_eq!(visit_around_a_reboot(&lab, backends), [SECOND_VERSION; 2]);
     lab.run(LB, "ss -ltnp sport 443 | grep nginx");
 }
 
@@ -234,12 +257,11 @@ fn several_programs_of_the_guide_leave_each_other_alone() {
         block.script = block.script.replace("scrimp invite", "scrimp invite --use db");
     }
     lab.copy(web, &require::tool("express"), "/srv/blog/v1");
-    let (removal, rest) = guide.split_last().unwrap();
+    let (deploy_and_removal, rest) = guide.split_last().unwrap();
     let output = paste(&lab, rest);
     assert!(output.contains("Hello from the live shop\n") && output.contains("Hello from the blog\n"));
-    assert!(output.contains("`scrimp delete jobs`") && output.contains("Listening on live"));
     wait_for_page(&lab, "--resolve staging.example.com:443:10.0.0.1 https://staging.example.com/", "staging shop");
-    paste(&lab, std::slice::from_ref(removal));
+    paste(&lab, std::slice::from_ref(deploy_and_removal));
     let variables = format!("DOMAIN={DOMAIN} JOB_SECONDS={}", short_or_full(8, 40));
     println!("{}", lab.run(web, &format!("{variables}\n{}", include_str!("several_programs.sh"))));
     lab.reboot(web);
@@ -260,8 +282,7 @@ fn program_that_fills_memory_max_ends_alone() {
 #[test]
 #[ignore = "long: builds a Next.js site; needs root for systemd"]
 fn frameworks_of_the_guide_work() {
-    require::file("/usr/share/doc/php-fpm", "php-fpm");
-    let (lab, web) = (machines_with_the_package(&["docs", "store", "wiki", "first-customer"]), BACKENDS[0].1);
+    let (lab, web) = (machines_with_the_package(&["store"]), BACKENDS[0].1);
     lab.set_dns("first-customer.org", PUBLIC);
     let invitation = lab.run(LB, "scrimp invite 2>/dev/null");
     lab.run(web, &format!("{} --app first:auto,domain={DOMAIN},files=/usr/share/common-licenses", invitation.trim()));
@@ -273,10 +294,8 @@ fn frameworks_of_the_guide_work() {
         echo 'export default function Home() { return <p>Hello from Next.js</p> }' > pages/index.js",
     );
     paste(&lab, &blocks(FRAMEWORKS));
-    lab.run(web, "scrimp restart wiki store");
-    wait_for_page(&lab, "https://docs.example.com/", "Hello from the docs");
+    lab.run(web, "scrimp restart store");
     wait_for_page(&lab, "https://store.example.com/", "Hello from Next.js");
-    wait_for_page(&lab, "https://wiki.example.com/", "Hello from PHP 8");
 
     // SSH through the tunnel and customers' domains need a machine that may offer any domain.
     lab.create("laptop", &["198.19.0.7"]);
@@ -284,7 +303,7 @@ fn frameworks_of_the_guide_work() {
     guide.extend(blocks(CUSTOMER_DOMAINS));
     guide.retain(|block| ["2201", "set-domains"].iter().any(|word| block.script.contains(word)));
     assert!(paste(&lab, &guide).contains("This is web-1\n"));
-    wait_for_page(&lab, "https://first-customer.org/", "Hello from PHP 8");
+    wait_for_page(&lab, "https://first-customer.org/", "Hello from Next.js");
 }
 
 /// The new balancers cannot connect to the backend, so only the DNS name can bring them together. scrimp orders no

@@ -12,6 +12,7 @@ begin() { rm -f /tmp/calm; : > /tmp/served; for site in "$@"; do load "$site" & 
 calm() { touch /tmp/calm; wait; echo "$(wc -l < /tmp/served) requests, $(wc -l < /tmp/failed) failed"; [ ! -s /tmp/failed ]; }
 touch /tmp/failed /tmp/said
 wait_for '[ "$(field "" name)" = "shop jobs blog" ]'
+wait_for 'journalctl -t jobs | grep "Listening on live"'
 if pgrep -u staging; then false; fi
 
 echo "== a command without a name changes nothing, and neither does a refused addition"
@@ -33,7 +34,7 @@ ends_with 1 'other is as it was before' scrimp add other --user blog --directory
 [ "$(find /etc/scrimp -type f | sort)" = "$files" ]
 
 echo "== the blog's user reads no secret"
-for file in /etc/shop.env /srv/shop/current/shop.py /etc/redis/redis.conf /etc/scrimp/cluster.key "/proc/$(field shop pid)/environ" "/proc/$(field jobs pid)/environ"; do
+for file in /etc/shop.env /etc/scrimp/sites.d/shop.env /srv/shop/v2/shop.py /etc/redis/redis.conf /etc/scrimp/cluster.key "/proc/$(field shop pid)/environ" "/proc/$(field jobs pid)/environ"; do
     ends_with 1 'Permission denied' runuser -u blog -- cat "$file"
 done
 if tr '\0' '\n' < "/proc/$(field blog pid)/environ" | grep -E 'QUEUE|PORT_SHOP'; then false; fi
@@ -47,14 +48,12 @@ shop=$(field shop pid)
 begin '' blog.
 scrimp restart blog
 wait_for 'journalctl -t blog | grep "The blog has stopped"'
-cp -a /srv/blog/v1 /srv/blog/v2
-echo 'setTimeout(() => process.exit(1), 3000)' >> /srv/blog/v2/server.js
-ln -sfn v2 /srv/blog/current
+echo 'setTimeout(() => process.exit(1), 3000)' >> /srv/blog/v1/server.js
 jobs=$(field jobs pid)
 ends_with 1 'Not restarted: jobs' scrimp restart blog jobs --watch 1m
-ln -sfn v1 /srv/blog/current
+sed -i '$d' /srv/blog/v1/server.js
 [ "$(field jobs pid)" = "$jobs" ]
-scrimp add extra --app "extra:auto,domain=extra.$DOMAIN" --user blog --directory /srv/blog/current -- node server.js
+scrimp add extra --app "extra:auto,domain=extra.$DOMAIN" --user blog --directory /srv/blog/v1 -- node server.js
 scrimp delete extra | grep 'stopping the program extra'
 wait_for '[ "$(field "" name)" = "shop jobs blog" ]'
 calm
@@ -72,7 +71,7 @@ echo "== a job survives the restart of its worker, which blocks no other restart
 # The job lasts until the blog is restarted, for at most its stop-timeout.
 touch /srv/shop/hold
 sed -i -e '/time.sleep(seconds)/i\    print("The job has begun", flush=True)' \
-    -e '/time.sleep(seconds)/a\    while os.path.exists("/srv/shop/hold"): time.sleep(0.1)' /srv/shop/current/shop.py
+    -e '/time.sleep(seconds)/a\    while os.path.exists("/srv/shop/hold"): time.sleep(0.1)' /srv/shop/v2/shop.py
 curl -fsS -X POST "https://$DOMAIN/order/$JOB_SECONDS"
 wait_for 'journalctl -t jobs | grep "The job has begun"'
 scrimp restart jobs &

@@ -19,6 +19,12 @@ fn block(comment: &str) -> &'static str {
         .unwrap()
 }
 
+/// Returns the guide's `[[app]]` with this name, without the `[[program]]` above it: the test starts the programs itself.
+fn application(name: &str) -> &'static str {
+    let start = GUIDE.find(&format!("[[app]]\nname = \"{name}\"")).unwrap();
+    GUIDE[start..].split("```").next().unwrap()
+}
+
 #[test]
 #[ignore = "interop: needs oauth2-proxy, namespaces and Chromium"]
 fn login_of_the_guide_works_in_chromium_at_both_balancers() {
@@ -34,11 +40,10 @@ fn login_of_the_guide_works_in_chromium_at_both_balancers() {
     ]);
     let _provider = lab.inside("visitor", || Running(mock.stdout(Stdio::null()).spawn().unwrap()));
     eventually("the provider listens", || lab.inside("sso", || TcpStream::connect(provider).is_ok()));
-    // Replace the provider and the secrets, as a reader of the guide does. Also adapt to this cluster, which has no
+    // Replace the provider, as a reader of the guide does. Also adapt to this cluster, which has no
     // certificates.
-    let settings = block("# /etc/oauth2-proxy.cfg")
+    let settings = block("# oauth2-proxy.cfg")
         .replace("https://accounts.google.com", &format!("http://{provider}"))
-        .replace("COOKIE-SECRET", &"s".repeat(32))
         .replace("https://", "http://")
         .replace(
             "email_domains = [\"example.com\"]",
@@ -47,6 +52,7 @@ fn login_of_the_guide_works_in_chromium_at_both_balancers() {
     fs::write(lab.cluster.path("oauth2-proxy.cfg"), settings).unwrap();
     let mut server = Command::new(require::tool("oauth2-proxy/bin/oauth2-proxy"));
     server.arg("--config").arg(lab.cluster.path("oauth2-proxy.cfg"));
+    server.env("OAUTH2_PROXY_CLIENT_SECRET", "secret").env("OAUTH2_PROXY_COOKIE_SECRET", "s".repeat(32));
     let _server = lab.inside("sso", || Running(server.spawn().unwrap()));
     let _wiki = lab.inside("wiki", || {
         Origin::http_at("127.0.0.1:8080", |request| {
@@ -59,7 +65,7 @@ fn login_of_the_guide_works_in_chromium_at_both_balancers() {
     }
     for (host, domain) in [("wiki", "wiki.example.com"), ("sso", "auth.example.com")] {
         let key = lab.cluster.invited_key(host, &[domain]);
-        lab.start_with(host, "backend", block(&format!("# The application {host}")), &["--key", &key]);
+        lab.start_with(host, "backend", application(host), &["--key", &key]);
         ["lb-1", "lb-2"].iter().for_each(|lb| lab.node(lb).wait_ready_backends(host, 1));
     }
 

@@ -8,7 +8,7 @@ use support::systemd::Lab;
 use support::{poll_slowly, repository, require, short_or_full};
 
 use super::fleet::run;
-use super::{BACKENDS, DEPLOY, DOMAIN, LB, PUBLIC, TIMEOUT, blocks, paste, wait_for_page};
+use super::{BACKENDS, DEPLOY, DOMAIN, LB, OTHER_DOMAIN, PUBLIC, TIMEOUT, blocks, paste, wait_for_page};
 
 const WEB_1: &str = BACKENDS[0].0;
 const WEB_2: &str = BACKENDS[1].0;
@@ -29,7 +29,7 @@ scrimp reload"#;
 
 /// Gives web-1 a Redis, and two sites with WebSockets. `tunnel` listens at 127.0.0.1, so only the tunnel reaches it.
 const OTHER_SITES: &str = r#"
-ssh root@10.0.0.1 scrimp invite --renew web-1 --domain chat.$DOMAIN --offer cache | scrimp join --renew
+ssh root@10.0.0.1 scrimp invite --renew web-1 --offer cache | scrimp join --renew
 systemd-run redis-server --bind 127.0.0.1 --protected-mode no --save ''
 scrimp add cache --app cache:6379/tcp,internal=true
 
@@ -58,7 +58,7 @@ ssh root@10.0.0.1 scrimp invite --renew web-2 --use cache | scrimp join --renew
 printf '[[use]]\napp = "cache"\nport = 6379\n' >> /etc/scrimp/config.toml
 scrimp reload"#;
 
-/// Adds a domain to the site `tunnel` without a new release, which must not restart its program.
+/// Adds a subdomain to the site `tunnel` without a new release. That must need no renewal, and restart no program.
 const SAME_RELEASE: &str = r#"
 sed -i "s/^domains = ./&\"www.$DOMAIN\", /" /srv/tunnel/scrimp.toml
 scrimp deploy tunnel /srv/tunnel"#;
@@ -76,13 +76,14 @@ pub(super) fn add_domain_with_open_connections(lab: &Lab) {
         );
     }
 
-    lab.set_dns(&format!("www.{DOMAIN}"), PUBLIC);
+    lab.set_dns(OTHER_DOMAIN, PUBLIC);
     let mut guide = blocks(DEPLOY);
-    guide.retain(|block| block.script.contains("--domain www."));
+    guide.retain(|block| block.script.contains("--domain example.org"));
     paste(lab, &guide);
     let renewed_at = Instant::now();
-    wait_for_page(lab, "https://www.example.com/", " from web-");
+    wait_for_page(lab, &format!("https://{OTHER_DOMAIN}/"), " from web-");
 
+    lab.set_dns(&format!("www.{DOMAIN}"), PUBLIC);
     run(lab, WEB_1, SAME_RELEASE);
     wait_for_page(lab, "https://www.example.com/tunnel", "chat");
 
