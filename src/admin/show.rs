@@ -389,7 +389,7 @@ impl<'a> Context<'a> {
             https: listen.get() == 80 && routes().any(|route| route.https == AutoHttps::Copy),
             maintenance: !is_internal && routes().any(|route| route.pool.is_in_maintenance()),
             cache: self.cache(name),
-            turned_away: routes()
+            refused_requests: routes()
                 .find_map(|route| Some(route.pool.limited_app(&[])?.recently_turned_away(Instant::now())))
                 .filter(|count| *count > 0),
             domains: domains.iter().map(ToString::to_string).collect(),
@@ -590,7 +590,7 @@ pub(super) fn keys(sources: &Sources) -> Vec<KeyView> {
         let keys = report.members.get(&member.id);
         for (view, id) in views.iter_mut().zip(&report.own) {
             let Some(keys) = keys else {
-                view.unheard.push(member_name(member));
+                view.unknown_at.push(member_name(member));
                 continue;
             };
 

@@ -181,7 +181,7 @@ pub struct KeyView {
     /// Members that do not have the key.
     pub missing_at: Vec<String>,
     /// Members whose keys are unknown, because they have not sent this node anything yet.
-    pub unheard: Vec<String>,
+    pub unknown_at: Vec<String>,
     /// How many certificates have a private key that is derived from an old cluster key, and so need that key until
     /// they are renewed. Always 0 for the current cluster key.
     pub certificates: usize,
@@ -351,7 +351,7 @@ pub struct AppView {
     pub maintenance: bool,
     /// The HTTP requests of the last minute that found all backends full. Left out of the JSON if there were none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub turned_away: Option<u64>,
+    pub refused_requests: Option<u64>,
     /// Cache statistics for the application's paths that have the key `cache`. Left out of the JSON if there were no
     /// such requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]

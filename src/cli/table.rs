@@ -318,8 +318,8 @@ fn key_line(key: &KeyView, is_first: bool, count: usize, width: usize) -> String
         (false, _) => format!("{} is accepted, needed by {}", key.id, names(&key.used_by)),
     };
 
-    if count > 1 && !key.unheard.is_empty() {
-        let _ = write!(line, "; unknown for {}", names(&key.unheard));
+    if count > 1 && !key.unknown_at.is_empty() {
+        let _ = write!(line, "; unknown for {}", names(&key.unknown_at));
     }
 
     line
@@ -403,7 +403,7 @@ fn app(app: &AppView, now: SystemTime, width: usize) -> String {
             head += &wrap("  ", &format!("most frequent reason for a bypass: {reason}"), width);
         }
     }
-    if let Some(count) = app.turned_away {
+    if let Some(count) = app.refused_requests {
         head += &wrap("  ", &format!("requests that found no room in the last minute: {count}"), width);
     }
 
@@ -842,7 +842,7 @@ mod tests {
             listen: 80,
             https: false,
             maintenance: false,
-            turned_away: None,
+            refused_requests: None,
             cache: None,
             internal: false,
             used_by: None,

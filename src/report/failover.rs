@@ -60,7 +60,7 @@ pub struct FailoverReport {
     pub read_at: Option<Time>,
     /// Whether the floating IP or the DNS name currently points to this balancer, that is, whether it is among
     /// `destinations`.
-    pub leads_here: bool,
+    pub points_here: bool,
     /// The holder of the floating address, or the A and AAAA records of the name.
     pub destinations: Vec<Destination>,
 }

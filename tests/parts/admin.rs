@@ -331,7 +331,8 @@ async fn status_names_the_members_that_need_a_key() {
     report_keys(&[new, old], &[(2, new, &[new, old]), (3, old, &[old]), (4, old, &[old])]);
     assert_eq!(lines().await, "01010101 is in use, missing at 1: node-3\n02020202 is accepted, needed by 1: node-3");
     let view: Value = server.client().get("/v1/status").await.unwrap();
-    let expected = json!({"id": "02020202", "used_by": ["node-3"], "missing_at": [], "unheard": [], "certificates": 0});
+    let expected =
+        json!({"id": "02020202", "used_by": ["node-3"], "missing_at": [], "unknown_at": [], "certificates": 0});
     assert_eq!(view["keys"][1], expected);
     let view: Value = server.client().get("/v1/members").await.unwrap();
     assert_eq!((&view["members"][0]["key"], &view["members"][2]["key"]), (&json!("01010101"), &json!("02020202")));

@@ -22,7 +22,7 @@ pub(super) fn families(sources: &Sources) -> Option<[Family; 4]> {
         gauges(
             "scrimp_failover_active",
             "1 if the floating address or a record of the name leads to this balancer",
-            each(|report| report.leads_here),
+            each(|report| report.points_here),
         ),
         gauges(
             "scrimp_failover_provider_up",

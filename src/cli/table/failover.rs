@@ -57,7 +57,7 @@ mod tests {
             provider: "hetzner".to_owned(),
             ok: true,
             read_at: Some((now - Duration::from_secs(2)).into()),
-            leads_here: false,
+            points_here: false,
             destinations,
         };
 

@@ -57,7 +57,7 @@ pub(super) fn targets(
             provider: problems::provider_name(&target, settings),
             ok: !warnings.iter().any(is_provider_warning),
             read_at: observation.and_then(|_| reads.0.get(&target)).copied(),
-            leads_here: observation.is_some_and(|observation| observation.is_own),
+            points_here: observation.is_some_and(|observation| observation.is_own),
             destinations: observation.map(|observation| observation.entries.clone()).unwrap_or_default(),
         }
     };
