@@ -2,8 +2,9 @@
 //! encrypted gossip and a temporary directory as seed store. While requests run, the demo kills a backend and starts
 //! it again. Then it deploys a good version and two bad ones. scrimp rolls back the first, and refuses the second.
 //!
-//! Each deploy here is only the step `restart` of `scrimp deploy`. The other steps need root: they accept only a release
-//! that root owns, and write to `/run` and `/etc/scrimp`.
+//! Each backend has a site file, and each release a directory. A deploy here writes that file itself, and then takes
+//! the step `restart` of `scrimp deploy`. The other steps need root: they accept only a release that root owns, and
+//! write to `/run` and `/etc/scrimp`.
 
 pub mod app;
 mod load;
@@ -94,8 +95,10 @@ async fn show(args: &args::Demo, processes: &mut Processes, signals: &mut Signal
     let page_url = page.url();
     let _page = AbortOnDropHandle::new(tokio::spawn(page.serve(processes.balancer())));
     let addresses = format!(
-        "open while it runs:\n  the site:         http://{}/\n  the status page:  {page_url}\n  in a terminal:    {}",
+        "open while it runs:\n  the site:         http://{}/\n  its site file:    {}\n  the status page:  {page_url}\n  \
+         in a terminal:    {}",
         processes.target(),
+        processes.site_file(VICTIM).display(),
         processes.status_command()
     );
 

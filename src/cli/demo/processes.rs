@@ -13,7 +13,9 @@ use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 use scrimp_admin::AdminAddr;
+use scrimp_config::SITES_D;
 use scrimp_sys::procfs;
+use scrimp_sys::state_file::write_atomic;
 use tokio::process::{Child, Command};
 
 use super::app::{HEALTH_PATH, Release};
@@ -77,9 +79,6 @@ impl Processes {
         processes.write("key", &scrimp_config::keygen())?;
         let generate = processes.nginx.as_ref().map(|nginx| nginx.balancer_settings(&processes.directory));
         processes.write("lb.toml", &format!("[lb]\n{}", generate.as_deref().unwrap_or("bind = [\"127.0.0.1\"]")))?;
-
-        // Give the backends an empty file, so that they do not read this machine's own configuration in /etc/scrimp.
-        processes.write("backend.toml", "")?;
 
         Ok(processes)
     }
@@ -156,23 +155,57 @@ impl Processes {
 
     /// Starts a backend with this release of the application.
     pub(super) fn start_backend(&mut self, name: &str, release: Release) -> anyhow::Result<()> {
-        let file = self.install(name, release)?;
+        self.install(name, release)?;
+
+        // An empty main file makes the backend read the sites next to it, and not those of this machine in /etc/scrimp.
+        let main_file = format!("{name}/config.toml");
+        self.write(&main_file, "")?;
 
         let mut command = self.scrimp("backend", name)?;
-        command.arg("--config").arg(self.directory.join("backend.toml"));
-        command.arg("--app").arg(format!("web:auto,listen={},health={HEALTH_PATH}", self.listen.port()));
-        command.arg("--").arg(&self.program).args(["demo-app", "--name", name, "--release"]).arg(file);
-
+        command.arg("--config").arg(self.directory.join(main_file));
         self.backends.insert(name.to_owned(), command.spawn().context("cannot start a backend")?);
         Ok(())
     }
 
-    /// Writes the file that determines which release `backend` runs when it next starts its program. Returns the file's
-    /// path.
-    pub(super) fn install(&self, backend: &str, release: Release) -> anyhow::Result<PathBuf> {
-        let name = format!("{backend}.json");
-        self.write(&name, &serde_json::to_string(&release)?)?;
-        Ok(self.directory.join(name))
+    /// Returns the path of the site file of `backend`.
+    pub(super) fn site_file(&self, backend: &str) -> PathBuf {
+        self.directory.join(backend).join(SITES_D).join("web.toml")
+    }
+
+    /// Puts `release` into a directory of its own, and writes the site file that makes `backend` run it from its program's
+    /// next restart on.
+    pub(super) fn install(&self, backend: &str, release: Release) -> anyhow::Result<()> {
+        let release_directory = format!("{backend}/v{}", release.version);
+        self.create_directory(&release_directory)?;
+        self.write(&format!("{release_directory}/release.json"), &serde_json::to_string(&release)?)?;
+
+        // A JSON string is also a TOML string.
+        let program = serde_json::to_string(&self.program)?;
+        let directory = serde_json::to_string(&self.directory.join(release_directory))?;
+        let listen = self.listen.port();
+        let site = format!(
+            r#"[[program]]
+name = "web"
+command = [{program}, "demo-app", "--name", "{backend}", "--release", "release.json"]
+directory = {directory}
+
+[[app]]
+name = "web"
+port = "auto"
+listen = {listen}
+health = "{HEALTH_PATH}"
+"#
+        );
+
+        self.create_directory(&format!("{backend}/{SITES_D}"))?;
+        let path = self.site_file(backend);
+        write_atomic(&path, site.as_bytes(), 0o600).with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    fn create_directory(&self, name: &str) -> anyhow::Result<()> {
+        let path = self.directory.join(name);
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&path);
+        created.with_context(|| format!("cannot create the directory {}", path.display()))
     }
 
     /// Prepares a `scrimp` command for a node of the demo's cluster.
