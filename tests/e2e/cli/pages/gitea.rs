@@ -52,6 +52,12 @@ fn data_survives_an_upgrade_and_a_restore() {
     on_laptop(SECOND_PUSH);
     assert_eq!(on_laptop(STATE), format!("{NEW_VERSION}\nBefore the backup\nAfter the upgrade\n"));
 
+    // A backup that is cut short must stop the restore before it touches the running site.
+    on_laptop("head -c 5000 ~/gitea-*.tar.gz > ~/cut && mv ~/cut ~/gitea-9999.tar.gz");
+    assert!(lab.try_run("laptop", &restore.script).is_err());
+    assert_eq!(on_laptop(STATE), format!("{NEW_VERSION}\nBefore the backup\nAfter the upgrade\n"));
+    on_laptop("rm ~/gitea-9999.tar.gz");
+
     paste(&lab, &[restore]);
     assert_eq!(on_laptop(STATE), format!("{OLD_VERSION}\nBefore the backup\n"));
 }
