@@ -288,17 +288,16 @@ impl Retries {
             retry_or_fail(client, error, lease, request).map_err(|page| self.give_up(client, request, page))?;
         }
 
-        // Only a limited number of backends may receive the same request. Besides an attempt that was never sent, two
-        // kinds are exempt from that limit: one that is retried on the other program (old or new) of a running deploy,
-        // and a 404 for a static file, which does the backend no harm.
-        let was_received =
-            self.fallback.is_none() && !matches!(error, AttemptError::NotSent | AttemptError::FileNotFound);
-        self.attempts.record_failure(
-            lease.backend().address,
-            was_received,
-            client.config.timeouts.connect,
-            Instant::now(),
-        );
+        let address = lease.backend().address;
+        if error == AttemptError::FileNotFound {
+            self.attempts.record_missing_file(address);
+            return Ok(());
+        }
+
+        // Only a limited number of backends may receive the same request. An attempt is exempt from that limit if it
+        // was never sent, or if it is retried on the other program (old or new) of a running deploy.
+        let was_received = self.fallback.is_none() && error != AttemptError::NotSent;
+        self.attempts.record_failure(address, was_received, client.config.timeouts.connect, Instant::now());
         Ok(())
     }
 

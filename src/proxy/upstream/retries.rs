@@ -25,12 +25,14 @@ const RECEIVED_MAX: usize = 3;
 const CONNECT_MIN: Duration = Duration::from_millis(200);
 
 /// The backends on which one request or connection has failed. Up to 10 are tried if they fail quickly, as when they
-/// refuse the connection. Only 3 are tried if they time out.
+/// refuse the connection, or if they lack a file. Only 3 are tried if they time out.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
     addresses: Vec<SocketAddr>,
     /// How many of the failed backends had received the request.
     received: usize,
+    /// How many of the backends have responded that they lack the requested file.
+    missing_files: usize,
     /// One connect timeout after the first failure. If a backend fails after this time, the failures count as slow, and
     /// fewer backends are tried.
     slow_at: Option<Instant>,
@@ -56,8 +58,10 @@ impl Attempts {
 
     /// Whether another backend may be tried.
     pub(crate) fn allows_another(&self) -> bool {
-        let failures_max = if self.is_slow { SLOW_MAX } else { BACKENDS_MAX };
-        self.addresses.len() < failures_max && self.received < RECEIVED_MAX && !self.is_past_deadline
+        let failures = self.addresses.len() - self.missing_files;
+        let has_waited_enough = self.is_past_deadline || (self.is_slow && failures >= SLOW_MAX);
+
+        self.addresses.len() < BACKENDS_MAX && self.received < RECEIVED_MAX && !has_waited_enough
     }
 
     /// Returns the timeout for connecting to `backend` of `pool`.
@@ -115,6 +119,13 @@ impl Attempts {
         self.received += usize::from(was_received);
         self.addresses.push(address);
     }
+
+    /// Records that the backend at `address` lacks the requested file. That counts only against the total number of
+    /// backends, however long it took: to end the search early would send a 404 for a file that exists.
+    pub(crate) fn record_missing_file(&mut self, address: SocketAddr) {
+        self.missing_files += 1;
+        self.addresses.push(address);
+    }
 }
 
 #[cfg(test)]
@@ -136,6 +147,22 @@ mod tests {
         }
 
         tried.addresses().len()
+    }
+
+    #[test]
+    fn search_for_a_file_passes_two_dead_backends() {
+        let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
+        let start = Instant::now();
+        let mut attempts = Attempts::default();
+
+        attempts.record_failure(address(0), false, CONNECT, start);
+        attempts.record_failure(address(1), false, CONNECT, start + CONNECT);
+        for port in 2..10 {
+            assert!(attempts.allows_another(), "{port}");
+            attempts.record_missing_file(address(port));
+        }
+
+        assert!(!attempts.allows_another());
     }
 
     #[test]
