@@ -59,19 +59,39 @@ const LB_KEYS: [&str; 16] = [
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Declaration(BTreeSet<&'static str>);
 
+/// A word in an `applies:` comment that names no setting or feature.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct UnknownName<'a> {
+    pub(crate) name: &'a str,
+    /// Its line in the template, from 1.
+    pub(crate) line: usize,
+}
+
 impl Declaration {
     /// Collects the names from all comments that begin with `applies:`. Returns the first unknown name as the error.
-    pub(crate) fn parse(mut text: &str) -> Result<Self, &str> {
+    pub(crate) fn parse(mut text: &str) -> Result<Self, UnknownName<'_>> {
         let keys = AppKey::all().into_iter().chain([WEIGHT, COOKIE, RULE]).map(|key| key.name);
         let known: BTreeSet<&'static str> =
             keys.chain(TRANSPORTS.map(Transport::as_str)).chain(LB_KEYS).chain([READY_PATH]).collect();
 
         let mut names = BTreeSet::new();
-        while let Some((comment, rest)) = text.split_once("{#").and_then(|(_, rest)| rest.split_once("#}")) {
+        let mut line = 1;
+        while let Some((before, opened)) = text.split_once("{#")
+            && let Some((comment, rest)) = opened.split_once("#}")
+        {
+            line += count_line_feeds(before);
+            let last_line = line + count_line_feeds(comment);
+
+            // The list reaches to the end of the comment, so count its lines back from there.
             let list = comment.trim_matches('-').trim_start().strip_prefix("applies:").unwrap_or_default();
-            for name in list.split_whitespace() {
-                names.insert(*known.get(name).ok_or(name)?);
+            let first_line = last_line - count_line_feeds(list);
+            for (line, words) in (first_line..).zip(list.lines()) {
+                for name in words.split_whitespace() {
+                    names.insert(*known.get(name).ok_or(UnknownName { name, line })?);
+                }
             }
+
+            line = last_line;
             text = rest;
         }
 
@@ -137,6 +157,10 @@ impl Declaration {
     }
 }
 
+fn count_line_feeds(text: &str) -> usize {
+    text.matches('\n').count()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -146,6 +170,7 @@ mod tests {
         let names = |text| Declaration::parse(text).map(|found| Vec::from_iter(found.0).join(" "));
         assert_eq!(names("{# applies: http rate #} a {#-\napplies: users\n rule -#}").unwrap(), "http rate rule users");
         assert_eq!(names("applies: users {# never applies: users #} {# {# applies: users #}").unwrap(), "");
-        assert_eq!(names("{# applies: rate user #}"), Err("user"));
+        assert_eq!(names("{# applies: rate user #}"), Err(UnknownName { name: "user", line: 1 }));
+        assert_eq!(names("{#\n#}\n{#-\napplies: rate\nuser\n-#}"), Err(UnknownName { name: "user", line: 5 }));
     }
 }

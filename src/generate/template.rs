@@ -13,7 +13,7 @@ use scrimp_model::ready_path;
 use tera::{Context, ErrorKind, Tera};
 
 use super::TemplateSource;
-use super::declaration::{BACKEND_TLS, Declaration, READY_PATH};
+use super::declaration::{BACKEND_TLS, Declaration, READY_PATH, UnknownName};
 use super::paths::{PathMap, PathRule};
 use super::pools::{Access, BackendModel, PoolModel, SettingsModel};
 use super::ready_path::{Address, ReadyModel};
@@ -96,10 +96,7 @@ impl Template {
 
         match Declaration::parse(text) {
             Ok(declaration) => Ok(Self { tera, file, declaration }),
-            Err(name) => {
-                // `name` is a slice of `text`, so their addresses give its position.
-                let offset = name.as_ptr().addr() - text.as_ptr().addr();
-                let line = text[..offset].matches('\n').count() + 1;
+            Err(UnknownName { name, line }) => {
                 let remedy = match name {
                     "lb.https" => "write its new name, lb.acme",
                     _ => "correct or remove it: the comment at the top of templates/nginx.conf.tera lists the names",
