@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow};
 use rustix::fs::{Access, access};
 use scrimp_config::{
-    AppConfig, Config, ConfigErrors, ETC, FORMER_MAIN_FILES, MAIN_FILES, Purpose, SITES_D, SiteFile, Sources, args,
+    AppConfig, Config, ConfigErrors, ETC, FORMER_MAIN_FILES, MAIN_FILE, MAIN_FILES, Purpose, SITES_D, SiteFile,
+    Sources, args,
 };
 use scrimp_model::member::Role;
 use scrimp_model::name::ProgramName;
@@ -138,7 +139,7 @@ pub(super) fn write(keys: Option<&str>, main: Option<&str>, site: Option<&SiteFi
         written.push(file);
     }
 
-    let main = main.map(|text| (directory.join(MAIN_FILES[0]), text));
+    let main = main.map(|text| (directory.join(MAIN_FILE), text));
     for (file, text) in main.into_iter().chain(site.map(|site| (site.path.clone(), site.text.as_str()))) {
         if let Err(error) = keygen::write(&file, text.trim_end(), 0o644) {
             let _ = written.iter().try_for_each(fs::remove_file);

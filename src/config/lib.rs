@@ -68,7 +68,7 @@ use site::Site;
 pub use site::{CANDIDATES, SITES_D, SiteFile, VariableFiles};
 pub use skipped::{SavedApp, Skipped, load_for_start};
 use source::specs_from_flag_or_env;
-pub use source::{FORMER_MAIN_FILES, MAIN_FILES};
+pub use source::{FORMER_MAIN_FILES, MAIN_FILE, MAIN_FILES};
 use texts::TextReader;
 pub use texts::{Reread, Texts};
 

@@ -12,8 +12,11 @@ use super::error::{ErrorCollector, SourcePosition};
 use super::texts::TextReader;
 use super::tree::{self, Node, Parsed, quote};
 
-/// The names that the main file may have in `/etc/scrimp`, one for each syntax.
-pub const MAIN_FILES: [&str; 2] = ["config.toml", "config.json"];
+/// The usual name of the main file in `/etc/scrimp`. `init` and `join` write this file.
+pub const MAIN_FILE: &str = "config.toml";
+
+/// The names that the main file may have, one for each syntax.
+pub const MAIN_FILES: [&str; 2] = [MAIN_FILE, "config.json"];
 
 /// The former names of the [`MAIN_FILES`], in the same order. A file with such a name is an error.
 pub const FORMER_MAIN_FILES: [&str; 2] = ["scrimp.toml", "scrimp.json"];
@@ -112,7 +115,7 @@ pub(super) fn locate(named: Option<&Path>, etc: &Path, config_errors: &ErrorColl
     let main = found.next();
 
     if let Some(second) = found.next() {
-        let first = etc.join(MAIN_FILES[0]);
+        let first = etc.join(MAIN_FILE);
         config_errors.add(
             SourcePosition::file(&Arc::from(second)),
             format!("both files exist, this one and {}: remove one", first.display()),
