@@ -2,6 +2,7 @@
 
 mod backend_states;
 mod faults;
+mod file_search;
 mod limits;
 mod messages;
 mod parsing;

@@ -6,7 +6,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
 
-use scrimp_model::app::AppSettings;
+use scrimp_model::app::{App, AppState};
 use scrimp_model::name::Port;
 use scrimp_proxy::{Config, TemporaryFiles, Timeouts};
 
@@ -86,16 +86,16 @@ impl HttpProxy {
 
     /// Replaces the application with one that has `buffer-requests = false`.
     pub fn streaming(self, backends: &[SocketAddr]) -> Self {
-        self.with_settings(backends, |settings| settings.buffer_requests = Some(false))
+        self.with_app(backends, |app, _| app.settings_mut().buffer_requests = Some(false))
     }
 
-    /// Replaces the application with one whose settings `change` has adjusted. It gets a new port, so that no client
+    /// Replaces the application with one that `change` has adjusted. It gets a new port, so that no client
     /// reaches the old application by accident.
-    pub fn with_settings(mut self, backends: &[SocketAddr], change: impl Fn(&mut AppSettings)) -> Self {
+    pub fn with_app(mut self, backends: &[SocketAddr], change: impl Fn(&mut App, &mut AppState)) -> Self {
         self.port = self.free_port();
         let mut nodes = self.nodes(backends);
-        for (app, _) in nodes.iter_mut().flat_map(|node| &mut node.apps) {
-            change(app.settings_mut());
+        for (app, state) in nodes.iter_mut().flat_map(|node| &mut node.apps) {
+            change(app, state);
         }
 
         self.publish(&nodes);

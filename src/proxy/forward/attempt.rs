@@ -547,10 +547,11 @@ impl<'a> Attempt<'a> {
         let backend = self.lease.backend();
         self.lacks_file = backend.settings.serves_files;
 
+        let still_responds = |other: &Arc<Backend>| other.load.health() <= BackendHealth::Busy;
         let may_seek = self.lacks_file
             && self.request.is_safe_to_repeat()
             && self.tried.len() < NOT_FOUND_RETRIES_MAX
-            && self.pool.as_ref().is_some_and(|pool| self.has_untried_backend(pool));
+            && self.pool.as_ref().is_some_and(|pool| self.untried_backends(pool).any(still_responds));
         if !may_seek {
             return false;
         }
@@ -752,7 +753,12 @@ impl<'a> Attempt<'a> {
 
     /// Whether a pool has a healthy backend that was not tried.
     fn has_untried_backend(&self, pool: &Pool) -> bool {
-        let is_tried = |address: &SocketAddr| *address == self.lease.backend().address || self.tried.contains(address);
-        !pool.is_last_resort && pool.all_backends().any(|backend| !is_tried(&backend.address))
+        !pool.is_last_resort && self.untried_backends(pool).next().is_some()
+    }
+
+    /// Returns the backends of a pool that neither this attempt nor an earlier one has used.
+    fn untried_backends<'p>(&self, pool: &'p Pool) -> impl Iterator<Item = &'p Arc<Backend>> {
+        let is_tried = |address: SocketAddr| address == self.lease.backend().address || self.tried.contains(&address);
+        pool.all_backends().filter(move |backend| !is_tried(backend.address))
     }
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_model::backend::{Backend, IncidentKind, LATE, Lease};
+use scrimp_model::pool::Pool;
 use scrimp_report::failed_requests::{ABANDONED, FailedRequest};
 use tokio::time::Instant;
 
@@ -183,7 +184,7 @@ impl Retries {
         request: &mut Request,
         downstream: &mut F,
     ) -> Result<ControlFlow<Outcome>, Page> {
-        if self.lacks_file {
+        if self.lacks_file && !self.may_find_file_later(client, request) {
             return Err(Page::FileNotFound);
         }
         let is_transient = || self.failed.as_ref().is_none_or(FailedAttempt::is_transient);
@@ -210,7 +211,10 @@ impl Retries {
 
         match end {
             HoldEnd::TryAgain => {
-                self.attempts.begin_again();
+                // The search for a file continues where it was, because the backends that it has asked lack the file.
+                if !self.lacks_file {
+                    self.attempts.begin_again();
+                }
                 Ok(Continue(()))
             }
             HoldEnd::Challenged => Ok(Break(Outcome::OwnResponse(challenge::waiting_page(request)))),
@@ -220,6 +224,14 @@ impl Retries {
                 Ok(Break(Outcome::ClientGone))
             }
         }
+    }
+
+    /// Whether the search for a static file has skipped a backend only because that is at its connection limit.
+    fn may_find_file_later(&self, client: &Client, request: &Request) -> bool {
+        let has_full_backend = |pool: Arc<Pool>| pool.limited_app(self.attempts.addresses()).is_some();
+        request.seeks_file
+            && self.attempts.allows_another()
+            && route::current_pool(client, request).is_some_and(has_full_backend)
     }
 
     #[inline]

@@ -125,6 +125,10 @@ impl Attempts {
     pub(crate) fn record_missing_file(&mut self, address: SocketAddr) {
         self.missing_files += 1;
         self.addresses.push(address);
+
+        // Restart the clock, so that the time of this attempt does not make later failures count as slow.
+        self.slow_at = None;
+        self.is_slow = false;
     }
 }
 
@@ -163,6 +167,20 @@ mod tests {
         }
 
         assert!(!attempts.allows_another());
+    }
+
+    #[test]
+    fn slow_404_does_not_make_refused_connections_slow() {
+        let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
+        let start = Instant::now();
+        let mut attempts = Attempts::default();
+
+        attempts.record_failure(address(0), false, CONNECT, start);
+        attempts.record_missing_file(address(1));
+        attempts.record_failure(address(2), false, CONNECT, start + CONNECT);
+        attempts.record_failure(address(3), false, CONNECT, start + CONNECT);
+
+        assert!(attempts.allows_another());
     }
 
     #[test]

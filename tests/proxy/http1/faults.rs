@@ -2,7 +2,6 @@
 //! messages.
 
 use std::io::{Read, Write};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,8 +12,8 @@ use support::http_proxy::{Client, GET, HELD_BYTES_MAX, HttpProxy, NEVER, POST, w
 use support::reader::Stop;
 use support::recorder::{Gate, ReceivedRequest, Recorder, Step};
 use support::{
-    BlackHole, Message, Node, Origin, SAFE_TIMEOUT, SOON, TestProxy, Wire, app, closed_address, fill, http_app,
-    is_ended, ok, promise, reset, until,
+    BlackHole, Message, Node, SAFE_TIMEOUT, SOON, TestProxy, Wire, app, closed_address, fill, http_app, is_ended, ok,
+    promise, reset, until,
 };
 
 fn get(path: &str) -> String {
@@ -110,29 +109,6 @@ fn connect_timeout_delays_only_its_own_request() {
     assert_eq!(origin.log().complete_requests(), 10, "each request arrives once");
     let proxy = HttpProxy::with(&[hole.address], |config| config.timeouts.connect = SHORT);
     assert_eq!(proxy.get("/").status(), 502);
-}
-
-#[test]
-fn search_for_a_file_may_take_longer_than_the_connect_timeout() {
-    // Only the backend that is asked last has the file. The fourth one responds after the connect timeout has passed.
-    let asked = Arc::new(AtomicUsize::new(0));
-    let start_origin = |_| {
-        let asked = Arc::clone(&asked);
-        Origin::http(move |_| {
-            match asked.fetch_add(1, Ordering::Relaxed) + 1 {
-                4 => thread::sleep(SAFE_TIMEOUT),
-                10 => return Some(ok("found")),
-                _ => {}
-            }
-            Some(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n".to_vec())
-        })
-    };
-    let origins: Vec<Origin> = (0..10).map(start_origin).collect();
-    let addresses: Vec<_> = origins.iter().map(|origin| origin.address).collect();
-    let proxy = HttpProxy::with(&addresses, |config| config.timeouts.connect = SAFE_TIMEOUT)
-        .with_settings(&addresses, |settings| settings.serves_files = true);
-
-    assert_eq!(proxy.get("/new.js").text(), "found");
 }
 
 #[test]
