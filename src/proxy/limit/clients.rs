@@ -149,6 +149,12 @@ impl Clients {
     /// Evicts a recent connection of the largest site of the largest key, to make room for a client of `site`. Older
     /// connections stay, and can finish their requests. Returns `false` if `site` is not much smaller.
     pub(crate) fn evict_for_site(&self, site: Owner) -> bool {
+        // A request that matches no site has no share. It would always count as the smallest, and so let any scanner
+        // evict visitors.
+        if site == Owner::default() {
+            return false;
+        }
+
         let Some(task) = self.0.lock().take_one_for_site(site) else { return false };
         task.abort();
         true

@@ -101,6 +101,10 @@ fn site_with_all_connections_loses_none_to_itself_and_locks_no_site_out() {
     eventually("the others have sent their requests", || lb.metric("scrimp_http_requests_total") == Some(25.0));
     assert_eq!(arrived.load(Ordering::SeqCst), 20);
 
+    let mut scanner = Wire::new(connect_from(Ipv4Addr::new(127, 0, 2, 1), listen).unwrap());
+    scanner.send("GET / HTTP/1.1\r\nhost: unknown.example\r\nconnection: close\r\n\r\n");
+    eventually("the scanner has sent its request", || lb.metric("scrimp_http_requests_total") == Some(26.0));
+
     assert_eq!(http_get(listen, "fine.example", "/").unwrap().0, 200);
 
     drop(held);
