@@ -352,7 +352,7 @@ fn rules_see_the_extension_of_the_file_and_no_php_is_served() {
 }
 
 #[test]
-fn missing_file_is_sought_at_ten_backends_within_the_budget() {
+fn missing_file_is_sought_at_ten_backends() {
     let cluster = Cluster::new();
     let (at, lb) = (cluster.listen(), cluster.balancer("lb", ""));
     let start = |number: usize| {
@@ -375,17 +375,6 @@ fn missing_file_is_sought_at_ten_backends_within_the_budget() {
     let before = retries();
     assert_eq!(get(at, "site", "/none.js"), "404");
     assert_eq!(retries() - before, 9.0);
-    // The retry budget refills over time. Concurrent misses use it up faster, even on a busy machine.
-    support::until_within("misses use up the retry budget", 3 * PATIENCE, || {
-        let before = retries();
-        std::thread::scope(|scope| {
-            for _ in 0..50 {
-                scope.spawn(|| assert_eq!(get(at, "site", "/none.js"), "404"));
-            }
-        });
-        // The budget allows a whole search or none. At most half of the misses may get their nine retries.
-        retries() - before <= 25.0 * 9.0
-    });
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use scrimp_model::app::AppState;
 use support::http_proxy::{GET, HttpProxy};
 use support::recorder::{Recorder, Step};
-use support::{Origin, SAFE_TIMEOUT, ok};
+use support::{Origin, PATIENCE, SAFE_TIMEOUT, ok, until_within};
 
 const NOT_FOUND: &[u8] = b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n";
 
@@ -54,6 +54,24 @@ fn busy_backends_are_searched() {
     });
 
     assert_eq!(proxy.get("/new.js").text(), "found");
+}
+
+#[test]
+fn searches_for_a_missing_file_use_up_the_retry_budget() {
+    let origins: Vec<Origin> = (0..10).map(|_| Origin::http(|_| Some(NOT_FOUND.to_vec()))).collect();
+    let addresses: Vec<_> = origins.iter().map(|origin| origin.address).collect();
+    let proxy = HttpProxy::new(&addresses).with_app(&addresses, |app, _| app.settings_mut().serves_files = true);
+
+    let mut client = proxy.client();
+    let mut retries_of_next_request = || {
+        let before = proxy.counters.retries.get();
+        client.send(GET);
+        assert_eq!(client.response("GET").status(), 404);
+        proxy.counters.retries.get() - before
+    };
+
+    assert_eq!(retries_of_next_request(), 9);
+    until_within("the retry budget allows no search", 3 * PATIENCE, || (0..50).any(|_| retries_of_next_request() == 0));
 }
 
 #[test]
