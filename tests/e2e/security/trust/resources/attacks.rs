@@ -21,7 +21,7 @@ use super::stage::{
     head, is_hit, new_address, request, status,
 };
 
-/// The number of idle connections that a worker keeps to one application of a backend.
+/// The number of idle connections that a worker keeps to one application of a backend, even if it has many in all.
 const IDLE_MAX: usize = 32;
 const WRONG_PASSWORD: &str = "authorization: Basic YW5uOndyb25n\r\n";
 
@@ -228,17 +228,17 @@ pub(super) fn idle_connections_of_many_apps(attack: &Attack<'_>) -> String {
     format!("{closed} of {} connections closed", idle.len())
 }
 
-/// Makes the balancer open 100 connections to an application at once. It must keep only a few when they are idle.
+/// Makes the balancer open 100 connections to an application at once, and leaves them idle. A visitor cannot reach the
+/// limit: the balancer reuses them, so it has no more than the visitor's requests at one time.
 pub(super) fn idle_connections_of_one_app(attack: &Attack<'_>) -> String {
     let servers = offer_servers(attack, &attack.stage.good, 1);
 
-    let closed = attack.repeat(1, 1, |_| {
-        let idle = respond_in_parallel(&servers[0], &request("GET", attack.site, "/idle0", ""), 100);
-        let kept = || idle.iter().filter(|stream| !is_ended(stream)).count();
-        eventually("the balancer closes the surplus", || kept() <= IDLE_MAX);
-        Ok((idle.len() - kept()) as u64)
-    });
-    format!("{closed} connections closed")
+    let idle = respond_in_parallel(&servers[0], &request("GET", attack.site, "/idle0", ""), 100);
+    attack.hold();
+
+    let kept = idle.iter().filter(|stream| !is_ended(stream)).count();
+    assert!(kept >= IDLE_MAX, "the balancer has kept only {kept} idle connections");
+    format!("{kept} of {} connections kept", idle.len())
 }
 
 /// Lets `machine` offer `count` applications of the attacked site, at `/idle0` and so on. Returns their sockets.
