@@ -14,7 +14,7 @@ use support::{Origin, PATIENCE, SAFE_TIMEOUT, ok, until_within};
 
 const NOT_FOUND: &[u8] = b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n";
 
-/// Starts ten servers, of which the one that is asked last has the file. `on_request` gets the number of each request,
+/// Starts ten servers. Only the server that is asked last has the file. `on_request` gets the number of each request,
 /// from 1, before its response is sent.
 fn start_ten(on_request: fn(usize)) -> (Vec<Origin>, Vec<SocketAddr>) {
     let requests = Arc::new(AtomicUsize::new(0));
