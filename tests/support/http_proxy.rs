@@ -84,7 +84,7 @@ impl HttpProxy {
         Self::on(proxy, backends)
     }
 
-    /// Replaces the application with one that has `buffer-requests = false`.
+    /// Replaces the application with one whose request bodies are streamed to the backend: `buffer-requests = false`.
     pub fn streaming(self, backends: &[SocketAddr]) -> Self {
         self.with_app(backends, |app, _| app.settings_mut().buffer_requests = Some(false))
     }

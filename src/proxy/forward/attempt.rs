@@ -745,14 +745,13 @@ impl<'a> Attempt<'a> {
         match load.health() {
             BackendHealth::Healthy | BackendHealth::Busy => false,
             BackendHealth::Down if load.is_removed() => true,
-            BackendHealth::Suspected | BackendHealth::Down => {
-                route::current_pool(self.client, self.request).is_some_and(|pool| self.has_untried_backend(&pool))
-            }
+            BackendHealth::Suspected | BackendHealth::Down => route::current_pool(self.client, self.request)
+                .is_some_and(|pool| self.has_healthy_untried_backend(&pool)),
         }
     }
 
     /// Whether a pool has a healthy backend that was not tried.
-    fn has_untried_backend(&self, pool: &Pool) -> bool {
+    fn has_healthy_untried_backend(&self, pool: &Pool) -> bool {
         !pool.is_last_resort && self.untried_backends(pool).next().is_some()
     }
 

@@ -14,7 +14,8 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
-use scrimp_model::backend::{Backend, Queued, Rank};
+use scrimp_model::backend::{AppLoad, Backend, Queued, Rank};
+use scrimp_model::pool::Pool;
 use tokio::time::{Instant, sleep_until};
 
 use crate::forward::client::Client;
@@ -48,7 +49,8 @@ pub(crate) struct Hold {
 
 /// Why a request is not held any longer.
 pub(crate) enum HoldEnd {
-    /// A backend may be able to take the request, or the application has gone into maintenance.
+    /// A backend may be able to take the request, or the application has gone into maintenance. Or the backends have
+    /// become full, and the next wait will join their queue.
     TryAgain,
     TimedOut,
     /// The queue is overloaded or memory is short, and the request lacks the cookie that identifies a returning
@@ -76,11 +78,13 @@ impl Hold {
     }
 
     /// Waits until a backend may be able to take the request, the wait times out, or the client disconnects.
+    /// `is_search` says that some backends are of no use to the request, because they lack its file.
     pub(crate) async fn wait<F: Downstream>(
         &mut self,
         client: &Client,
         request: &mut Request,
         downstream: &mut F,
+        is_search: bool,
     ) -> HoldEnd {
         let limited_app = route::current_pool(client, request).and_then(|pool| {
             // Lower the rank of a request without a visitor cookie only if the backends are overloaded. A request that
@@ -89,7 +93,7 @@ impl Hold {
             if has_rank && challenge::rank(client, request, &pool) == Rank::Second {
                 self.second_since.get_or_insert_with(Instant::now);
             }
-            pool.limited_app(&[]).cloned()
+            queue_to_join(&pool, is_search).cloned()
         });
         let rank = if self.second_since.is_some() { Rank::Second } else { Rank::First };
 
@@ -138,6 +142,12 @@ impl Hold {
                 return HoldEnd::TryAgain;
             }
 
+            // A request that only polls would starve, because each freed connection goes to a request in the queue.
+            let must_join_queue = limited_app.is_none() && pool.are_backends_full() && pool.limited_app(&[]).is_some();
+            if must_join_queue {
+                return HoldEnd::TryAgain;
+            }
+
             if let Some(since) = self.second_since
                 && pool.are_backends_full()
                 && let Some(end) = shed_second_rank(client, request, since, queued.as_ref())
@@ -155,6 +165,17 @@ impl Hold {
         }
         HoldEnd::TimedOut
     }
+}
+
+/// Returns the application in whose queue a request waits for a free connection, or `None` if it only polls.
+///
+/// The search for a file may wait for one full backend while others have room. In the queue, it would consume the
+/// wake-ups of requests that those others can take, and [`challenge::must_wait`] would hold new visitors back.
+fn queue_to_join(pool: &Pool, is_search: bool) -> Option<&Arc<AppLoad>> {
+    if is_search && !pool.are_backends_full() {
+        return None;
+    }
+    pool.limited_app(&[])
 }
 
 /// Decides whether a low-priority request (one without a visitor cookie) leaves the queue early, because memory is

@@ -200,11 +200,11 @@ impl Retries {
         }
         let Some(hold) = &mut self.hold else {
             queue::record_if_full(client, request);
-            let page = if self.attempts.is_empty() { Page::NoBackend } else { Page::BadGateway };
+            let page = if self.attempts.failures() == 0 { Page::NoBackend } else { Page::BadGateway };
             return Err(self.give_up(client, request, page));
         };
 
-        let end = hold.wait(client, request, downstream).await;
+        let end = hold.wait(client, request, downstream, self.lacks_file).await;
         if !matches!(end, HoldEnd::TryAgain) {
             queue::record_if_full(client, request);
         }

@@ -32,7 +32,7 @@ pub(crate) struct Attempts {
     /// How many of the failed backends had received the request.
     received: usize,
     /// How many of the backends have responded that they lack the requested file.
-    missing_files: usize,
+    backends_without_file: usize,
     /// One connect timeout after the first failure. If a backend fails after this time, the failures count as slow, and
     /// fewer backends are tried.
     slow_at: Option<Instant>,
@@ -56,10 +56,14 @@ impl Attempts {
         self.received
     }
 
+    /// Returns how many backends have failed. One that only lacks the requested file has not.
+    pub(crate) fn failures(&self) -> usize {
+        self.addresses.len() - self.backends_without_file
+    }
+
     /// Whether another backend may be tried.
     pub(crate) fn allows_another(&self) -> bool {
-        let failures = self.addresses.len() - self.missing_files;
-        let has_waited_enough = self.is_past_deadline || (self.is_slow && failures >= SLOW_MAX);
+        let has_waited_enough = self.is_past_deadline || (self.is_slow && self.failures() >= SLOW_MAX);
 
         self.addresses.len() < BACKENDS_MAX && self.received < RECEIVED_MAX && !has_waited_enough
     }
@@ -123,7 +127,7 @@ impl Attempts {
     /// Records that the backend at `address` lacks the requested file. That counts only against the total number of
     /// backends, however long it took: to end the search early would send a 404 for a file that exists.
     pub(crate) fn record_missing_file(&mut self, address: SocketAddr) {
-        self.missing_files += 1;
+        self.backends_without_file += 1;
         self.addresses.push(address);
 
         // Restart the clock, so that the time of this attempt does not make later failures count as slow.
@@ -138,6 +142,10 @@ mod tests {
 
     const CONNECT: Duration = Duration::from_secs(2);
 
+    fn address(port: u16) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], port))
+    }
+
     /// Returns how many backends are tried if each failure takes `each`.
     fn tried(was_received: bool, each: Duration) -> usize {
         let mut tried = Attempts::default();
@@ -147,7 +155,7 @@ mod tests {
                 break;
             }
             now += each;
-            tried.record_failure(SocketAddr::from(([127, 0, 0, 1], port)), was_received, CONNECT, now);
+            tried.record_failure(address(port), was_received, CONNECT, now);
         }
 
         tried.addresses().len()
@@ -155,7 +163,6 @@ mod tests {
 
     #[test]
     fn search_for_a_file_passes_two_dead_backends() {
-        let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let start = Instant::now();
         let mut attempts = Attempts::default();
 
@@ -171,7 +178,6 @@ mod tests {
 
     #[test]
     fn slow_404_does_not_make_refused_connections_slow() {
-        let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let start = Instant::now();
         let mut attempts = Attempts::default();
 
@@ -194,7 +200,7 @@ mod tests {
                 attempts.begin_again();
                 let timeout = attempts.time_for_last_resort(Duration::from_secs(hold), CONNECT, now);
                 now += timeout;
-                attempts.record_failure(SocketAddr::from(([127, 0, 0, 1], 80)), false, CONNECT, now);
+                attempts.record_failure(address(80), false, CONNECT, now);
                 timeouts.push(timeout.as_secs());
             }
 
