@@ -142,7 +142,7 @@ impl Clients {
     pub(crate) fn are_mostly_routed(&self) -> bool {
         let table = self.0.lock();
         let (routed, unrouted): (Vec<_>, Vec<_>) =
-            table.sample().partition(|(_, client)| client.usage.owner() != Owner::default());
+            table.sample().partition(|(_, client)| is_site(client.usage.owner()));
         routed.len() > unrouted.len()
     }
 
@@ -151,7 +151,7 @@ impl Clients {
     pub(crate) fn evict_for_site(&self, site: Owner) -> bool {
         // A request that matches no site has no share. It would always count as the smallest, and so let any scanner
         // evict visitors.
-        if site == Owner::default() {
+        if !is_site(site) {
             return false;
         }
 
@@ -239,7 +239,7 @@ impl Table {
     /// to abort.
     fn take_one_for_site(&mut self, site: Owner) -> Option<AbortHandle> {
         let drawn = self.sample().map(|(at, client)| (client.usage.owner(), client.number, at));
-        let routed: Vec<_> = drawn.filter(|(owner, ..)| *owner != Owner::default()).collect();
+        let routed: Vec<_> = drawn.filter(|(owner, ..)| is_site(*owner)).collect();
 
         let weight = |owner: Owner| if owner == site { MUCH_LARGER } else { 1 };
         let shares: Shares = routed.iter().map(|(owner, ..)| (*owner, weight(*owner))).collect();
@@ -260,6 +260,12 @@ impl Table {
         self.uncount(address);
         task
     }
+}
+
+/// Whether `owner` is a site. A connection has the default owner before its first request, and whenever its latest
+/// request has matched no route.
+fn is_site(owner: Owner) -> bool {
+    owner != Owner::default()
 }
 
 #[cfg(test)]
