@@ -175,7 +175,7 @@ pub(super) fn run_phases<S: Server>(
         // request.
         let forwarded = 'forward: {
             if client.account.usage().is_provisional()
-                && let Break(outcome) = Box::pin(confirm_slot(client, server)).await
+                && let Break(outcome) = Box::pin(admit_above_limit(client, server, &verdict)).await
             {
                 break 'forward Ok(outcome);
             }
@@ -239,8 +239,16 @@ pub(super) fn run_phases<S: Server>(
     }
 }
 
-/// Waits until a connection above the limit may go on. Breaks if the client is refused, or leaves meanwhile.
-async fn confirm_slot<S: Server>(client: &Client, server: &mut S) -> ControlFlow<Outcome> {
+/// Waits until a request on a connection above the limit may go on. Breaks if the client is refused, or leaves
+/// meanwhile.
+async fn admit_above_limit<S: Server>(client: &Client, server: &mut S, verdict: &Verdict) -> ControlFlow<Outcome> {
+    // A response of the balancer's own rules needs no backend, so HTTP/1 sends it from the provisional slot and closes
+    // the connection. If the ready path had to wait, one slow site would take the other sites out of rotation.
+    let responds_at_once = verdict.is_break() && !S::IS_MULTIPLEXED;
+    if responds_at_once {
+        return Continue(());
+    }
+
     let is_body_done = server.is_body_done();
     let client_gone =
         poll_fn(|cx| if is_body_done { server.poll_client_gone(cx) } else { server.poll_client_reset(cx) });

@@ -15,7 +15,8 @@
 //! first.
 //!
 //! One site can hold all slots with clients from many addresses. A new client then gets a *provisional* slot above the
-//! limit, in which it can only say which site it wants. `Worker::confirm_slot` decides whether it must wait.
+//! limit, in which it can only say which site it wants, and `Worker::confirm_slot` decides whether it must wait. Over
+//! HTTP/1, the balancer's own rules, such as the ready path, respond at once and close the connection.
 
 use std::net::IpAddr;
 use std::rc::Rc;

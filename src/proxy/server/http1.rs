@@ -45,7 +45,7 @@ use crate::worker::{ConnectionGuard, Worker};
 const EMPTY_LINES_MAX: u8 = 4;
 
 /// How long the proxy waits for its shutdown of a connection to be written, and then for a client without a pending
-/// upload to close.
+/// upload to close. A client above the connection limit gets only this time to read its response and end its upload.
 const CLOSE_MAX: Duration = Duration::from_secs(1);
 
 /// How often the proxy checks for a reset on a connection that it cannot read from at the moment.
@@ -422,13 +422,16 @@ impl Connection {
 
     /// Sends one of the proxy's own responses.
     async fn send_own_response(&mut self, response: &OwnResponse) -> ConnectionAction {
-        let must_close = response.page.is_some_and(Page::closes_connection) || self.client.worker.is_draining();
+        let is_above_limit = self.client.account.usage().is_provisional();
+        let must_close =
+            response.page.is_some_and(Page::closes_connection) || self.client.worker.is_draining() || is_above_limit;
         self.keeps_alive &= self.body.is_done() && !must_close;
 
         let _charge = self.client.account.charge(response.memory());
         write_own_response(response, self.connection_field(), self.output.bytes());
 
-        let deadline = Instant::now() + self.client.config.timeouts.body_progress;
+        let write_timeout = if is_above_limit { CLOSE_MAX } else { self.client.config.timeouts.body_progress };
+        let deadline = Instant::now() + write_timeout;
         let flushed = poll_fn(|cx| match self.poll_flush(cx) {
             Poll::Pending => self.alarm.poll(cx, deadline).map(|()| false),
             Poll::Ready(flushed) => Poll::Ready(flushed.is_ok()),
@@ -455,11 +458,19 @@ impl Connection {
     /// Reads what the client still sends before the connection is closed. See [`ConnectionAction::Linger`].
     async fn linger(&mut self) {
         let pause_max = if self.body.is_done() { CLOSE_MAX } else { UPLOAD_PAUSE_MAX };
-        discard(pause_max, |cx| {
+        let is_above_limit = self.client.account.usage().is_provisional();
+
+        let discarding = discard(pause_max, |cx| {
             self.input.consume(self.input.filled().len());
             self.poll_fill(cx).map(|read| read.unwrap_or(0))
-        })
-        .await;
+        });
+
+        // There are few provisional slots, and the visitors of all other sites need them to get in.
+        if is_above_limit {
+            let _ = tokio::time::timeout(CLOSE_MAX, discarding).await;
+        } else {
+            discarding.await;
+        }
     }
 
     /// Returns the `Connection` header for the response.

@@ -7,6 +7,7 @@ use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, getrlimit};
+use scrimp_model::ready_path::PATH as READY_PATH;
 use support::frames::{END_HEADERS, END_STREAM, Frame, HEADERS, PREFACE, REFUSED_STREAM, SETTINGS, block};
 use support::node::{Cluster, Node, http_get, run};
 use support::{Origin, PATIENCE, Wire, connect_from, eventually, frames, promise, require, short_or_full};
@@ -61,7 +62,9 @@ fn with_silent_app(cluster: &mut Cluster) -> (Node, SocketAddr, (Node, Origin)) 
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn site_with_all_connections_loses_none_to_itself_and_locks_no_site_out() {
+    require::sandbox();
     let gate = Arc::new(RwLock::new(()));
     let held = gate.write().unwrap();
     let arrived = Arc::new(AtomicUsize::new(0));
@@ -80,14 +83,16 @@ fn site_with_all_connections_loses_none_to_itself_and_locks_no_site_out() {
     let fine = Origin::http_line("fine");
 
     let cluster = Cluster::new();
-    let listen = cluster.listen();
-    let lb = cluster.balancer("lb", "[lb.limits]\nconnections = 20");
+    // Only port 80 has the ready path. Without redirects, no rule of the balancer responds to an unknown host there.
+    let listen = SocketAddr::from((cluster.ip, 80));
+    let lb = cluster.balancer("lb", "https-redirect = false\n[lb.limits]\nconnections = 20");
     let app = |name: &str, origin: &Origin| {
         format!("{name}:{},listen={},domain={name}.example,health=tcp,smoke-test=off", origin.port(), listen.port())
     };
     let _backend = cluster.backend("a", &[&app("slow", &slow), &app("fine", &fine)]);
     lb.wait_ready_backends("slow", 1);
     lb.wait_ready_backends("fine", 1);
+    eventually("the balancer is ready", || http_get(listen, "any", READY_PATH).is_ok_and(|(status, _)| status == 200));
 
     // Each visitor has an address of its own. The last five must wait.
     let visit = |number: u8| {
@@ -104,6 +109,18 @@ fn site_with_all_connections_loses_none_to_itself_and_locks_no_site_out() {
     let mut scanner = Wire::new(connect_from(Ipv4Addr::new(127, 0, 2, 1), listen).unwrap());
     scanner.send("GET / HTTP/1.1\r\nhost: unknown.example\r\nconnection: close\r\n\r\n");
     eventually("the scanner has sent its request", || lb.metric("scrimp_http_requests_total") == Some(26.0));
+
+    // The connection is above the limit, so it must not be kept alive.
+    let mut check = Wire::new(connect_from(Ipv4Addr::new(127, 0, 3, 1), listen).unwrap());
+    check.send(format!("GET {READY_PATH} HTTP/1.1\r\nhost: 127.0.0.1\r\n\r\n"));
+    let ready = check.head().expect("the ready path responds");
+    assert_eq!((ready.status(), ready.field("connection")), (200, Some("close")));
+
+    // Below the limit, the balancer would read this unwanted body for 30 s, which is longer than the test waits.
+    let mut upload = Wire::new(connect_from(Ipv4Addr::new(127, 0, 4, 1), listen).unwrap());
+    upload.send(format!("GET {READY_PATH} HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-length: 1000000\r\n\r\n"));
+    assert_eq!(upload.head().expect("the ready path responds").status(), 200);
+    eventually("the slow upload gives its slot back", || upload.stream.write_all(b"x").is_err());
 
     assert_eq!(http_get(listen, "fine.example", "/").unwrap().0, 200);
 
