@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 /// The source position where a setting is given, or where it is missing.
 ///
-/// It is printed as `FILE:LINE:COLUMN: KEY` (TOML), `FILE: KEY` (JSON), `--flag` or `SCRIMP_VARIABLE`.
+/// It is printed as `FILE:LINE:COLUMN: KEY`, `--flag` or `SCRIMP_VARIABLE`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SourcePosition {
     origin: Origin,

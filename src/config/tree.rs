@@ -1,14 +1,15 @@
 //! Parses TOML and JSON into the same tree, in which each value has its source position in the file.
 
-use std::fmt;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use jsonc_parser::common::Ranged as _;
+use jsonc_parser::{CollectOptions, ParseOptions, ast, parse_to_ast};
 use scrimp_model::redact;
-use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use toml::de::{DeTable, DeValue};
 
-use super::error::{ErrorCollector, SourcePosition};
+use super::error::{ConfigError, ErrorCollector, SourcePosition};
 
 /// A value and its source position.
 #[derive(Debug, Clone)]
@@ -50,6 +51,9 @@ impl Node {
 }
 
 impl Value {
+    const FRACTION: Self = Self::Other("a number with a fraction");
+    const TOO_LARGE: Self = Self::Other("a number that is too large");
+
     /// Describes the value for an error message: `the number 10`.
     pub(super) fn describe(&self) -> String {
         match self {
@@ -157,9 +161,10 @@ impl<'t> Lines<'t> {
         let position = self.position(key_position, value.span().start);
         let value = match value.get_ref() {
             DeValue::String(text) => Value::Text(text.to_string()),
-            DeValue::Integer(digits) => i64::from_str_radix(digits.as_str(), digits.radix())
-                .map_or(Value::Other("a number that is too large"), Value::Integer),
-            DeValue::Float(_) => Value::Other("a number with a fraction"),
+            DeValue::Integer(digits) => {
+                i64::from_str_radix(digits.as_str(), digits.radix()).map_or(Value::TOO_LARGE, Value::Integer)
+            }
+            DeValue::Float(_) => Value::FRACTION,
             DeValue::Boolean(value) => Value::Boolean(*value),
             DeValue::Datetime(_) => Value::Other("a date"),
             DeValue::Array(array) => Value::List(
@@ -191,104 +196,79 @@ impl<'t> Lines<'t> {
 }
 
 fn parse_json(file: &SourcePosition, text: &str, config_errors: &ErrorCollector) -> Parsed {
-    match serde_json::from_str::<Json>(text) {
-        Ok(json) => Parsed { root: json.node(file.clone()), is_fully_parsed: true },
+    let value = json_syntax_tree(file, text).and_then(|root| Lines::new(text).json_value(root, file));
+
+    match value {
+        Ok(value) => Parsed { root: Node { position: file.clone(), value }, is_fully_parsed: true },
         Err(error) => {
-            // Cut off the line and column that serde_json appends. The source position already has them.
-            let message = error.to_string();
-            let message = message.split(" at line ").next().unwrap_or(&message);
-            config_errors.add(file.at(error.line(), error.column().max(1)), format!("this is not JSON: {message}"));
+            config_errors.add(error.position, error.message);
             Parsed { root: Node::empty(file.clone()), is_fully_parsed: false }
         }
     }
 }
 
-/// A JSON value without its source position. Unlike `serde_json::Value`, it rejects duplicate keys.
-enum Json {
-    Leaf(Value),
-    List(Vec<Self>),
-    Table(Vec<(String, Self)>),
+/// Parses strict JSON (RFC 8259) with fewer than 128 levels of nesting.
+fn json_syntax_tree<'t>(file: &SourcePosition, text: &'t str) -> Result<ast::Value<'t>, ConfigError> {
+    let refuse = |line: usize, column: usize, reason: &str| ConfigError {
+        position: file.at(line, column.max(1)),
+        message: format!("this is not JSON: {reason}"),
+    };
+
+    // Parse twice: serde_json validates strictly and limits the depth, but only the more lenient jsonc-parser reports
+    // the position of each value.
+    if let Err(error) = serde_json::from_str::<serde_json::Value>(text) {
+        // Cut off the line and column that serde_json appends. The source position already has them.
+        let message = error.to_string();
+        let reason = message.split(" at line ").next().unwrap_or(&message);
+        return Err(refuse(error.line(), error.column(), reason));
+    }
+
+    let parsed = parse_to_ast(text, &CollectOptions::default(), &ParseOptions::default())
+        .map_err(|error| refuse(error.line_display(), error.column_display(), &error.kind().to_string()))?;
+    parsed.value.ok_or_else(|| refuse(1, 1, "the file is empty"))
 }
 
-impl Json {
-    // The recursion cannot overflow the stack, because serde_json rejects more than 128 levels of nesting.
-    fn node(self, position: SourcePosition) -> Node {
-        let value = match self {
-            Self::Leaf(value) => value,
-            Self::List(list) => Value::List(
-                list.into_iter().enumerate().map(|(at, element)| element.node(position.element(at + 1))).collect(),
-            ),
-            Self::Table(table) => Value::Table(
-                table
-                    .into_iter()
-                    .map(|(key, value)| {
-                        let position = position.key(&key);
-                        Entry { key, position: position.clone(), node: value.node(position) }
-                    })
-                    .collect(),
-            ),
-        };
-        Node { position, value }
-    }
-}
-
-impl<'de> Deserialize<'de> for Json {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(JsonVisitor)
-    }
-}
-
-struct JsonVisitor;
-
-impl<'de> Visitor<'de> for JsonVisitor {
-    type Value = Json;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a JSON value")
+// The recursion cannot overflow the stack, because `json_syntax_tree` limits the depth.
+impl Lines<'_> {
+    fn json_node(&self, value: ast::Value<'_>, key_position: &SourcePosition) -> Result<Node, ConfigError> {
+        let position = self.position(key_position, value.start());
+        Ok(Node { position, value: self.json_value(value, key_position)? })
     }
 
-    fn visit_bool<E>(self, value: bool) -> Result<Json, E> {
-        Ok(Json::Leaf(Value::Boolean(value)))
-    }
-
-    fn visit_i64<E>(self, number: i64) -> Result<Json, E> {
-        Ok(Json::Leaf(Value::Integer(number)))
-    }
-
-    fn visit_u64<E>(self, number: u64) -> Result<Json, E> {
-        let too_large = Value::Other("a number that is too large");
-        Ok(Json::Leaf(i64::try_from(number).map_or(too_large, Value::Integer)))
-    }
-
-    fn visit_f64<E>(self, _: f64) -> Result<Json, E> {
-        Ok(Json::Leaf(Value::Other("a number with a fraction")))
-    }
-
-    fn visit_str<E>(self, text: &str) -> Result<Json, E> {
-        Ok(Json::Leaf(Value::Text(text.to_owned())))
-    }
-
-    fn visit_unit<E>(self) -> Result<Json, E> {
-        Ok(Json::Leaf(Value::Other("null")))
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut access: A) -> Result<Json, A::Error> {
-        let mut list = Vec::new();
-        while let Some(element) = access.next_element()? {
-            list.push(element);
-        }
-        Ok(Json::List(list))
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<Json, A::Error> {
-        let mut table = std::collections::BTreeMap::new();
-        while let Some(key) = access.next_key::<String>()? {
-            if table.contains_key(&key) {
-                return Err(A::Error::custom(format!("the key {} is given twice", quote(&key))));
+    fn json_value(&self, value: ast::Value<'_>, key_position: &SourcePosition) -> Result<Value, ConfigError> {
+        Ok(match value {
+            ast::Value::StringLit(text) => Value::Text(text.value.into_owned()),
+            ast::Value::NumberLit(number) if number.value.contains(['.', 'e', 'E']) => Value::FRACTION,
+            ast::Value::NumberLit(number) => number.value.parse().map_or(Value::TOO_LARGE, Value::Integer),
+            ast::Value::BooleanLit(boolean) => Value::Boolean(boolean.value),
+            ast::Value::NullKeyword(_) => Value::Other("null"),
+            ast::Value::Array(array) => {
+                let node = |(at, element)| self.json_node(element, &key_position.element(at + 1));
+                Value::List(array.elements.into_iter().enumerate().map(node).collect::<Result<_, _>>()?)
             }
-            table.insert(key, access.next_value()?);
+            ast::Value::Object(object) => self.json_table(object, key_position)?,
+        })
+    }
+
+    /// Converts an object, and sorts its keys as the TOML parser does. Fails at the first duplicate key.
+    fn json_table(&self, object: ast::Object<'_>, key_position: &SourcePosition) -> Result<Value, ConfigError> {
+        let mut entries = BTreeMap::new();
+
+        for property in object.properties {
+            let key_offset = property.name.start();
+            let key = property.name.into_string();
+            let entry_position = key_position.key(&key);
+            let position = self.position(&entry_position, key_offset);
+
+            if entries.contains_key(&key) {
+                return Err(ConfigError { position, message: "this key is given twice: remove one of them".into() });
+            }
+
+            let node = self.json_node(property.value, &entry_position)?;
+            entries.insert(key.clone(), Entry { key, position, node });
         }
-        Ok(Json::Table(table.into_iter().collect()))
+
+        Ok(Value::Table(entries.into_values().collect()))
     }
 }
 
@@ -338,15 +318,20 @@ mod tests {
     }
 
     #[test]
-    fn json_positions_have_keys_but_no_lines() {
+    fn json_values_have_a_line_and_a_column() {
+        let text = r#"{"y": 1.5, "z": "\":ü", "large": 9223372036854775808,
+"lb": {"workers": 2,
+  "bind": ["::"]}, "x": null}"#;
         assert_eq!(
-            positions("s.json", r#"{"lb": {"workers": 2, "bind": ["::"]}, "x": null, "y": 1.5}"#),
+            positions("s.json", text),
             [
-                "s.json: lb.bind = a list",
-                "s.json: lb.bind[1] = \"::\"",
-                "s.json: lb.workers = the number 2",
-                "s.json: x = null",
-                "s.json: y = a number with a fraction",
+                "s.json:1:34: large = a number that is too large",
+                "s.json:3:11: lb.bind = a list",
+                "s.json:3:12: lb.bind[1] = \"::\"",
+                "s.json:2:19: lb.workers = the number 2",
+                "s.json:3:25: x = null",
+                "s.json:1:7: y = a number with a fraction",
+                r#"s.json:1:17: z = "\":ü""#,
             ]
         );
     }
@@ -358,7 +343,10 @@ mod tests {
         assert!(one("s.toml", "[lb]\nbind = [\"::\"\nworkers = 2").starts_with("s.toml:"));
         assert!(one("s.toml", "a = 1\na = 2").starts_with("s.toml:2:1: this is not TOML"));
         assert!(one("s.json", "{\n \"a\": 1,\n}").starts_with("s.json:3:1: this is not JSON: trailing comma"));
-        assert!(one("s.json", "{\"a\": 1, \"a\": 2}").contains("\"a\" is given twice"));
+
+        // No value of such a file may be used: some callers ignore errors in the tables that they do not read.
+        let twice = positions("s.json", "{\"a\": 1, \"a\": 2}");
+        assert_eq!(twice, ["s.json:1:10: a: this key is given twice: remove one of them"]);
 
         // Deep nesting must not overflow the stack.
         assert!(!positions("s.toml", &"[".repeat(100_000)).is_empty());
