@@ -313,6 +313,19 @@ fn long_lists_of_clients_take_at_most_16_mb() {
     }
 }
 
+/// One header or one network is enough to give each route a rule table, which has a fixed cost.
+#[test]
+#[ignore = "slow: 6 s of CPU time"]
+fn small_rule_tables_take_at_most_16_mb() {
+    let _alone = alone();
+    for (clients, headers) in [(0, 1), (1, 0), (26, 0), (64, 0), (128, 0)] {
+        let values = [Values { clients, headers, ..Values::default() }, Values::default()];
+        let bytes = cost(&[Shape { apps: 32, paths: 32, values, ..Shape::plain() }], None, 2, 2);
+        println!("{bytes} bytes for {clients} networks and {headers} headers");
+        assert!(bytes <= BYTES_MAX, "{bytes} bytes");
+    }
+}
+
 /// A rule takes about 20 bytes in gossip, and 300 when it is decoded.
 #[test]
 #[ignore = "slow: 6 s of CPU time"]

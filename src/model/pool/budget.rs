@@ -41,6 +41,8 @@ pub(super) struct Prices {
     route: usize,
     /// The memory for a pool, or for a generated `server` or `location` block, in bytes and without its rules.
     block: usize,
+    /// The memory for a route's table of per-path settings (`RuleTable`) without its entries, in bytes.
+    table: usize,
     /// The memory for one entry in a route's table of per-path settings (`RuleTable`), in bytes.
     rule: usize,
     /// The memory for one header, user, file extension or method in a `RuleTable` entry, in bytes. Each further backend
@@ -64,6 +66,7 @@ impl Prices {
         endpoint: 8000,
         route: 3200,
         block: 1000,
+        table: 1000,
         rule: 1000,
         item: 200,
         network: 64,
@@ -76,6 +79,7 @@ impl Prices {
         endpoint: 8000,
         route: 3200,
         block: 6000,
+        table: 1000,
         rule: 9000,
         item: 1500,
         network: 190,
@@ -226,8 +230,8 @@ impl Prices {
         let rules: Vec<_> = variants.keys().flat_map(|settings| settings.rules.iter().take(RULES_MAX)).collect();
         let values: usize = variants.values().map(|offered| offered.values).sum();
         let per_entry = self.rule + extra + values + (variants.len() - 1) * self.item + path.as_str().len() * self.byte;
-        self.block
-            + count_cases(path, &rules, BUDGET_BYTES / per_entry).map_or(BUDGET_BYTES, |entries| entries * per_entry)
+        let entries = count_cases(path, &rules, BUDGET_BYTES / per_entry);
+        self.block + self.table + entries.map_or(BUDGET_BYTES, |entries| entries * per_entry)
     }
 
     /// Returns the estimated memory of an existing pool in bytes, and the number of its distinct rate limits.
@@ -251,7 +255,8 @@ impl Prices {
         });
 
         let rates: BTreeSet<_> = entries().filter_map(|values| values.rate.as_ref()).collect();
-        (self.block + prices.sum::<usize>(), rates.len())
+        let table = if pool.rules.is_some() { self.table } else { 0 };
+        (self.block + table + prices.sum::<usize>(), rates.len())
     }
 
     fn of_rule(self, rule: &Rule) -> usize {

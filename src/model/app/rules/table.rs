@@ -206,6 +206,8 @@ impl RuleTable {
         let mut merger = Merger { variants: &variants, differences: BTreeSet::new() };
         let mut below = merger.sorted_entries(&root, if is_too_large { &[] } else { &rules });
         let mut base = below.pop()?;
+        // Entries are large, and the spare capacity would take more memory than the rest of a small table.
+        below.shrink_to_fit();
 
         // If there are too many rules for the table, they were left out. They may have restricted access, so fail
         // closed and reject all clients.
