@@ -30,6 +30,9 @@ const MEMORY_LIMIT: u64 = 512 << 20;
 /// How long the nodes are measured after the changes of each round, at full size.
 const MEASURING: Duration = Duration::from_secs(8);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// The number of simultaneous requests that fills the balancer's pools: 32 connections for each of two workers and two
+/// backends, and half as many again because they are not spread evenly.
+const BURST: usize = 192;
 const DOMAIN: &str = "a.example";
 
 /// A node with applications of its own.
@@ -127,7 +130,11 @@ fn mixed_traffic_and_changes_fail_no_request_and_leak_nothing() {
         assert!(!is_full || budget == Some(MEMORY_LIMIT / 4), "{} has a budget of {budget:?}", lb.name);
     }
 
+    // A worker keeps up to 32 idle tunnel connections for an hour. Open them all now: the usual traffic would add them
+    // one by one, which looks like a leak.
     let mut clients = Clients::new(seed);
+    clients.send_burst(steady_ip, site.ports, short_or_full(4, BURST));
+
     balancers.into_iter().for_each(|(lb, ip)| clients.add_visitors(&lb.name, ip, site.ports));
     // Long-lived clients use only the steady balancer: an upgrade restarts UDP flows, and keeps the old process for as
     // long as a WebSocket is open.

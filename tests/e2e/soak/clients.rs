@@ -17,7 +17,7 @@ use support::{PATIENCE, connect_from, until_within};
 use tokio::runtime::Runtime;
 
 use super::DOMAIN;
-use super::origin::{BINARY, CLOSE, MESSAGE_BYTES, Transfer};
+use super::origin::{BINARY, CLOSE, MESSAGE_BYTES, SLOW_PATH, Transfer};
 
 const PAGE_BYTES: usize = 20_000;
 const FORM_BYTES: usize = 2_000;
@@ -118,6 +118,21 @@ impl Clients {
                 Ok(())
             })
         });
+    }
+
+    /// Sends `count` slow requests at once to the balancer at `ip`, and waits for their responses.
+    pub(super) fn send_burst(&mut self, ip: Ipv4Addr, ports: Ports, count: usize) {
+        let address = SocketAddr::from((ip, ports.web));
+        let config = tls::any_client();
+        let mut streams: Vec<Tls> = (0..count).map(|_| visit(&mut self.random, address, &config).unwrap()).collect();
+
+        let request = format!("GET {SLOW_PATH} HTTP/1.1\r\nhost: {DOMAIN}\r\n\r\n");
+        for stream in &mut streams {
+            send(stream, request.as_bytes()).unwrap();
+        }
+        for stream in &mut streams {
+            receive_head(stream, 200).unwrap();
+        }
     }
 
     /// Starts a client that takes a turn every `milliseconds`. After a late turn it does not catch up.

@@ -4,6 +4,7 @@ use std::io::{self, Write as _};
 use std::net::{TcpStream, UdpSocket};
 use std::sync::LazyLock;
 use std::thread;
+use std::time::Duration;
 
 use support::{Origin, Wire, free_port};
 
@@ -13,6 +14,10 @@ pub(super) const MESSAGE_BYTES: u8 = 100;
 pub(super) const BINARY: u8 = 0x82;
 /// The first byte of a WebSocket close frame.
 pub(super) const CLOSE: u8 = 0x88;
+
+/// The path of an empty response that takes [`SLOW_TIME`].
+pub(super) const SLOW_PATH: &str = "/slow";
+const SLOW_TIME: Duration = Duration::from_secs(1);
 
 /// Each body is a part of these bytes.
 static CONTENT: LazyLock<Vec<u8>> = LazyLock::new(|| {
@@ -76,10 +81,14 @@ fn serve(stream: TcpStream) -> io::Result<()> {
         if request.field("upgrade").is_some() {
             return echo_messages(wire);
         }
+        if request.line.contains(SLOW_PATH) {
+            thread::sleep(SLOW_TIME);
+        }
+
         let (status, body) = match Transfer::parse(&request.line) {
             Some(transfer) if request.body == transfer.request_body() => ("200 OK", transfer.response_body()),
             Some(_) => ("400 The body has changed", &[][..]),
-            // A health check.
+            // A health check, or a slow request.
             None => ("200 OK", &[][..]),
         };
         wire.stream.write_all(format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n", body.len()).as_bytes())?;
