@@ -178,6 +178,11 @@ fn idle_tunnels_cost_little_memory() {
             1.15 * direct[number],
             "KiB",
         );
-        promise::idle_memory(&format!("memory of an idle {node} with tunnels"), tunnel[number]);
     }
+
+    // The balancer's limit is above the 24 MB of other idle nodes. With ten backends on direct paths it takes 23 to
+    // 24 MB already, and their tunnels add about 1 MB.
+    let [balancer_kib, backend_kib] = tunnel;
+    promise::at_most("memory of an idle balancer with tunnels", balancer_kib, 26e6 / 1024.0, "KiB");
+    promise::idle_memory("memory of an idle backend with tunnels", backend_kib);
 }
