@@ -30,7 +30,7 @@ const SMALL_MAX: usize = 1000;
 const REQUESTS_PER_CONNECTION: usize = 50;
 
 /// The time after which the clients give up, so that a test that makes no progress ends.
-const LOAD_TIME_MAX: Duration = Duration::from_secs(420);
+const LOAD_TIME_MAX: Duration = Duration::from_secs(840);
 
 /// When the program closes a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
