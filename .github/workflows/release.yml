@@ -12,7 +12,7 @@ permissions:
   contents: read
 
 env:
-  RUST: "1.95.0"
+  RUST: "1.100.1"
   SCRIMP_MAINTAINER: ${{ vars.MAINTAINER }}
   SCRIMP_HOME: ${{ github.server_url }}/${{ github.repository }}
   # A run by hand publishes nothing, so it has no tag to check, and install.sh has no address to download from.

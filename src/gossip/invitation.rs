@@ -224,7 +224,7 @@ fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("the messages have only lists, texts and numbers")
+    postcard::to_vec(value).expect("the messages have only lists, texts and numbers")
 }
 
 /// Decodes a value. Returns `None` unless the bytes are its canonical encoding.

@@ -414,7 +414,7 @@ impl Offer {
     /// Encodes the applications as gossip does, to measure their size.
     fn encode(&self) -> Vec<u8> {
         // An offer holds only vectors, strings and numbers, which postcard always encodes without an error.
-        postcard::to_allocvec(&self.apps).unwrap_or_default()
+        postcard::to_vec(&self.apps).unwrap_or_default()
     }
 }
 

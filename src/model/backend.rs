@@ -138,7 +138,7 @@ impl Load {
     /// Stores the backend's new health and readiness, where the requests in progress can see them.
     pub fn set_condition(&self, condition: &Condition) {
         let new = condition.health_for_open_requests() as u8;
-        let _ = self.health.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |old| (old != EXPELLED).then_some(new));
+        let _ = self.health.try_update(Ordering::SeqCst, Ordering::SeqCst, |old| (old != EXPELLED).then_some(new));
         self.is_unready.store(condition.app_state != AppState::Ready, Ordering::Relaxed);
     }
 
@@ -489,7 +489,7 @@ impl Lease {
     #[must_use]
     pub fn within_limit(backend: &Arc<Backend>) -> Option<Self> {
         let add = |active| backend.has_room_at(active).then(|| active + 1);
-        backend.load.active.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        backend.load.active.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         Some(Self::begin(Arc::clone(backend)))
     }
 

@@ -131,7 +131,7 @@ impl Permissions {
     }
 
     fn within_limit(self) -> Result<Self, String> {
-        if !postcard::to_allocvec(&self).is_ok_and(|bytes| bytes.len() <= PERMISSIONS_BYTES_MAX) {
+        if !postcard::to_vec(&self).is_ok_and(|bytes| bytes.len() <= PERMISSIONS_BYTES_MAX) {
             return Err(
                 "the domains and applications have more than 480 characters: name fewer, or use a wildcard, like \
                         *.example.com"
@@ -299,7 +299,7 @@ mod tests {
     fn rights_without_internal_applications_keep_the_bytes_of_their_domains() {
         for domains in [None, Some(vec!["example.com".parse().unwrap()])] {
             let permissions = Permissions { domains: domains.clone(), ..Permissions::default() };
-            assert_eq!(postcard::to_allocvec(&permissions), postcard::to_allocvec(&domains));
+            assert_eq!(postcard::to_vec(&permissions), postcard::to_vec(&domains));
         }
     }
 

@@ -88,7 +88,7 @@ impl Pass {
     /// Encodes this credential for the network and the key file.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("a pass has only lists, texts and numbers")
+        postcard::to_vec(self).expect("a pass has only lists, texts and numbers")
     }
 
     /// Decodes a pass (credential). Returns `None` if it is malformed, too long, or not in its canonical encoding. A

@@ -21,7 +21,7 @@ use crate::version::NEWER;
 
 /// Encodes a value with postcard. This cannot fail for lists, strings and numbers, so there is no error to return.
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).unwrap_or_default()
+    postcard::to_vec(value).unwrap_or_default()
 }
 
 /// Decodes a value, and ignores trailing bytes. Returns `None` if it is malformed.

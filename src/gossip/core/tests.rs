@@ -285,7 +285,7 @@ fn record_is_accepted_only_from_its_owner_and_if_newer() {
         let record = record_of(web, 9, &too_much);
         // Serialize the member record directly, because `Record::encode` would replace such a long list of applications
         // by its digest.
-        let bytes = postcard::to_allocvec(&record).unwrap();
+        let bytes = postcard::to_vec(&record).unwrap();
         assert_eq!(receive(&mut core, now, web, Message::Record(&bytes)), Err(Dropped::Invalid));
     }
 

@@ -320,15 +320,15 @@ mod tests {
     /// Returns `None` if decoding fails.
     fn receive(fields: &[RawField]) -> Option<AppSettings> {
         let sent = EncodedApp { fields: fields.to_vec(), ..app(Protocol::Http).into() };
-        let app: App = postcard::from_bytes(&postcard::to_allocvec(&sent).unwrap()).ok()?;
-        let again: App = postcard::from_bytes(&postcard::to_allocvec(&app).unwrap()).unwrap();
+        let app: App = postcard::from_bytes(&postcard::to_vec(&sent).unwrap()).ok()?;
+        let again: App = postcard::from_bytes(&postcard::to_vec(&app).unwrap()).unwrap();
         assert_eq!(again, app);
         Some(Arc::unwrap_or_clone(app.settings))
     }
 
     #[test]
     fn encoding_never_changes() {
-        let numbers = |protocol: Protocol| postcard::to_allocvec(&protocol).unwrap();
+        let numbers = |protocol: Protocol| postcard::to_vec(&protocol).unwrap();
         let all = [Protocol::Http, Protocol::Https, Protocol::H2c, Protocol::Tcp, Protocol::Udp, Protocol::Tls];
         assert_eq!(all.map(numbers), [[0], [1], [2], [3], [4], [5]]);
         assert_eq!(numbers(Protocol::H2), [6]);
@@ -338,7 +338,7 @@ mod tests {
             change(app.settings_mut());
             let golden =
                 [b"\x03web", &numbers(protocol)[..], b"\x90\x3f\x50\x01\x0bexample.com\x01/\x64", fields].concat();
-            assert_eq!(postcard::to_allocvec(&app).unwrap(), golden);
+            assert_eq!(postcard::to_vec(&app).unwrap(), golden);
             assert_eq!(postcard::from_bytes::<App>(&golden).unwrap(), app);
         };
         // The expected bytes are the number of fields, then for each field: tag, `is_required`, length and value.

@@ -55,7 +55,7 @@ impl Pace {
         let duration = nanos(Duration::from_secs_f64(bytes as f64 / rate.get() as f64));
 
         let mut begins = earliest;
-        let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |reserved| {
+        let _ = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |reserved| {
             begins = reserved.max(earliest);
             Some(begins.saturating_add(duration))
         });

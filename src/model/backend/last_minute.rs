@@ -22,7 +22,7 @@ impl LastMinute {
 
         // A slot that still holds an older period restarts at 1.
         let add = |old| Some(if old >> 32 == period { old + 1 } else { period << 32 | 1 });
-        let _ = slot.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let _ = slot.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
 
     /// Returns the number of events in the current period of 10 s and the 5 before it.

@@ -318,7 +318,7 @@ impl Admission {
 
 /// Increments `count` if it is below `limit`. Returns whether it did.
 fn enter(count: &AtomicUsize, limit: usize) -> bool {
-    count.fetch_update(Ordering::AcqRel, Ordering::Acquire, |open| (open < limit).then_some(open + 1)).is_ok()
+    count.try_update(Ordering::AcqRel, Ordering::Acquire, |open| (open < limit).then_some(open + 1)).is_ok()
 }
 
 /// The slot of one client connection. Dropping it frees the slot.

@@ -392,7 +392,7 @@ fn gossip_carries_all_keys_and_debug_shows_no_hash() {
 
     // The expected bytes: one field, its tag, `is_required` and length, then one rule with its path and one required
     // field.
-    let bytes = postcard::to_allocvec(&app("rule=/a users=off")).unwrap();
+    let bytes = postcard::to_vec(&app("rule=/a users=off")).unwrap();
     assert!(bytes.ends_with(&[1, 23, 1, 10, 1, 2, b'/', b'a', 1, 18, 1, 2, 1, 0]), "{bytes:?}");
 }
 
@@ -401,7 +401,7 @@ fn unknown_key_of_a_rule_is_reported() {
     for is_required in [false, true] {
         let mut sent = app("rule=/a users=ann");
         sent.settings_mut().rules[0].unknown.push(RawField { tag: 900, is_required, value: vec![1] });
-        let received: App = postcard::from_bytes(&postcard::to_allocvec(&sent).unwrap()).unwrap();
+        let received: App = postcard::from_bytes(&postcard::to_vec(&sent).unwrap()).unwrap();
         assert_eq!(received.settings.unknown_tags(is_required).collect::<Vec<_>>(), [900]);
         assert!(received.settings.unknown_tags(!is_required).next().is_none() && received.settings.has_users());
     }
