@@ -186,7 +186,7 @@ fn report(file: &Path, loaded: &Chain, chain: Result<&Chain, &String>, now: Syst
     let validity = loaded.first().and_then(certificate::validity);
     let mut report = CertificateReport {
         file: file.display().to_string(),
-        names: loaded.first().map(certificate::dns_names).unwrap_or_default(),
+        names: loaded.first().map_or_default(certificate::dns_names),
         expires: validity.map(|(_, until)| until.into()),
         ..CertificateReport::default()
     };
@@ -228,7 +228,7 @@ mod tests {
         let error = "cannot read it".to_owned();
         let problem = |loaded: &Chain, chain: Result<&Chain, &String>, after: u32| {
             let report = report(file, loaded, chain, SystemTime::now() + DAY * after);
-            Some(report.problem? + &report.fix.map(|fix| format!(": {fix}")).unwrap_or_default())
+            Some(report.problem? + &report.fix.map_or_default(|fix| format!(": {fix}")))
         };
         let long = chain(60);
         let short = chain(13);

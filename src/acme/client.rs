@@ -131,7 +131,7 @@ fn check(response: Response<Bytes>) -> Result<BytesResponse, Error> {
             return Err(Error::Other(Box::new(Refused {
                 status,
                 kind: kind.rsplit(':').next().unwrap_or_default().to_owned(),
-                detail: problem.map(|problem| describe(&problem)).unwrap_or_default(),
+                detail: problem.map_or_default(|problem| describe(&problem)),
                 retry_after: retry_after(response.headers()),
             })));
         }

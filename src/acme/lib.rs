@@ -343,7 +343,7 @@ impl Https {
                 // The ACME account key is derived from the cluster key. Take its thumbprint from `chains`, which is
                 // always current: just after a key change, the copies published to the proxy (`managed`) and to nginx
                 // are outdated.
-                let thumbprint = self.chains.get().keys().map(|keys| keys.thumbprint().to_owned()).unwrap_or_default();
+                let thumbprint = self.chains.get().keys().map_or_default(|keys| keys.thumbprint().to_owned());
                 let record = core.missing_record(&name);
                 let dns_01 = Arc::clone(&self.dns_01);
                 let history = core.history(&name, self.now());

@@ -538,7 +538,7 @@ impl Core {
     /// Returns the results of earlier attempts to get a certificate for `name`. They decide whether the next attempt
     /// may use the `dns-01` challenge.
     pub(super) fn history(&self, name: &CertificateName, now: Now) -> History {
-        self.names.get(name).map(|state| state.history(now)).unwrap_or_default()
+        self.names.get(name).map_or_default(|state| state.history(now))
     }
 
     /// Returns the URL of an unfinished ACME order for `name`, if an earlier attempt has left one that may still yield
@@ -657,7 +657,7 @@ impl Core {
         state.failure = Some(Failure {
             count,
             retry: Retry::new(backoff, error.retry_after, now),
-            addresses: state.finding.as_ref().map(DomainCheck::addresses).unwrap_or_default(),
+            addresses: state.finding.as_ref().map_or_default(DomainCheck::addresses),
             reason: error.reason,
             unfinished: error.unfinished,
             manual_step: error.manual_step,

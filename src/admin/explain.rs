@@ -323,7 +323,7 @@ fn explain_tcp(routes: &TcpRoutes, target: &Target) -> String {
 }
 
 fn passed_on(port: Port, pool: &Pool) -> String {
-    let only = only_for(pool).map(|only| format!("; {only}")).unwrap_or_default();
+    let only = only_for(pool).map_or_default(|only| format!("; {only}"));
     format!("port {port} passes on TCP connections to {}, which decides about the request{only}", pool.app)
 }
 

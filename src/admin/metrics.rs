@@ -361,7 +361,7 @@ fn seeds(sources: &Sources, of: &SeedCounters) -> Vec<Family> {
 
 /// Returns the metrics of service discovery. They are omitted on a node that has no service discovery configured.
 fn lists(sources: &Sources) -> Vec<Family> {
-    let lists = sources.lists.as_ref().map(|lists| lists.get().to_vec()).unwrap_or_default();
+    let lists = sources.lists.as_ref().map_or_default(|lists| lists.get().to_vec());
     if lists.is_empty() {
         return Vec::new();
     }
@@ -408,7 +408,7 @@ fn pools(sources: &Sources, pools: &Pools) -> Vec<Family> {
 /// Returns the metrics of internal applications and of the nodes that use them. They are omitted on a balancer that has
 /// neither.
 fn internal(sources: &Sources, pools: &Pools) -> Vec<Family> {
-    let uses = sources.uses.as_ref().map(Watched::get).unwrap_or_default();
+    let uses = sources.uses.as_ref().map_or_default(Watched::get);
     if pools.internal.is_empty() && uses.is_empty() {
         return Vec::new();
     }
@@ -480,7 +480,7 @@ fn traffic(totals: &mut RequestTotals, counters: Option<&ProxyCounters>) -> Vec<
     let active = by_label.iter().map(|(app, total)| (labels(app), total.active as f64));
 
     // A request that no backend could serve got a 5xx from the balancer, so it counts in that class.
-    let unanswered = counters.map(|counters| counters.unanswered.get()).unwrap_or_default();
+    let unanswered = counters.map_or_default(|counters| counters.unanswered.get());
     let mut responses: BTreeMap<&str, [u64; 5]> =
         by_label.iter().map(|(app, total)| (app.as_str(), total.responses.by_class())).collect();
     for (app, count) in &unanswered {

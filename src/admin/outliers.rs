@@ -25,7 +25,7 @@ pub(super) fn set_problems(board: &Board, pools: &Pools, sites: &[Site<'_>]) {
         let node = &endpoint.node_name;
         let subject = format!("{app} of {node} at {}", endpoint.shown_address(*address));
         let site = sites.iter().find(|site| site.has(app, node) && site.route.domain.is_some());
-        let site = site.map(|site| format!(" ({})", site.route.site_name())).unwrap_or_default();
+        let site = site.map_or_default(|site| format!(" ({})", site.route.site_name()));
 
         let text = if in_use.contains(&(app, *address)) {
             format!("{subject}{site} is broken, but still gets requests: {}", outlier.reason)

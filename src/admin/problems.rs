@@ -89,9 +89,9 @@ pub async fn follow(mut sources: Sources) {
 /// the backend's version is not known.
 fn versions_suffix(roster: &Roster, node: NodeId) -> String {
     let version = roster.members.iter().find(|member| member.id == node).and_then(|member| member.version.as_ref());
-    version
-        .map(|version| format!(": the backend runs {version}, and the balancer {}", scrimp_model::version::VERSION))
-        .unwrap_or_default()
+    version.map_or_default(|version| {
+        format!(": the backend runs {version}, and the balancer {}", scrimp_model::version::VERSION)
+    })
 }
 
 /// Waits for the next report of a part of the node. Never returns if the node does not have the part, or if the part
@@ -128,8 +128,8 @@ fn update(sources: &Sources, now: SystemTime) {
     let roster = sources.roster.get();
     let join = sources.join.get();
     let stores = seed_stores(&sources.seeds.get(), &join, &roster);
-    let lists = sources.lists.as_ref().map(|lists| lists.get().to_vec()).unwrap_or_default();
-    let apps = sources.local_apps.as_ref().map(|apps| apps.get().to_vec()).unwrap_or_default();
+    let lists = sources.lists.as_ref().map_or_default(|lists| lists.get().to_vec());
+    let apps = sources.local_apps.as_ref().map_or_default(|apps| apps.get().to_vec());
     let uptime = now.duration_since(sources.node.started).unwrap_or_default();
 
     set_process(board, sources, now);

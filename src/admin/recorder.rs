@@ -66,7 +66,7 @@ impl Recorder {
                 // The state file does not store the client addresses and keys of failed requests. Use a placeholder
                 // for the address, and the backend's name for the key.
                 for request in failed_requests {
-                    let key = request.backend.as_ref().map(|node| KeyOwner::named(node.as_str())).unwrap_or_default();
+                    let key = request.backend.as_ref().map_or_default(|node| KeyOwner::named(node.as_str()));
                     counters.failed_requests.add(key.site(&request.app), Ipv4Addr::UNSPECIFIED.into(), request);
                 }
             }

@@ -137,9 +137,9 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         failover,
         programs,
         maintenance,
-        errors: sources.proxy_counters.as_ref().map(|counters| counters.failed_requests.list()).unwrap_or_default(),
-        saved: sources.proxy_counters.as_ref().map(|counters| counters.saved_requests.list()).unwrap_or_default(),
-        slow: sources.proxy_counters.as_ref().map(|counters| counters.slow_requests.list()).unwrap_or_default(),
+        errors: sources.proxy_counters.as_ref().map_or_default(|counters| counters.failed_requests.list()),
+        saved: sources.proxy_counters.as_ref().map_or_default(|counters| counters.saved_requests.list()),
+        slow: sources.proxy_counters.as_ref().map_or_default(|counters| counters.slow_requests.list()),
         apps: apps(sources).apps,
         workers: workers(&roster),
         members: members(sources).members,
@@ -182,9 +182,9 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
         pools: pools.as_deref(),
         local: local.as_deref(),
         join: &join,
-        refused: pools.as_deref().map(refusal_reasons).unwrap_or_default(),
-        unreachable: pools.as_deref().map(Pools::unreachable).unwrap_or_default(),
-        usages: pools.as_deref().map(usage_by_backend).unwrap_or_default(),
+        refused: pools.as_deref().map_or_default(refusal_reasons),
+        unreachable: pools.as_deref().map_or_default(Pools::unreachable),
+        usages: pools.as_deref().map_or_default(usage_by_backend),
         vanished: roster.vanished().iter().map(|member| member.id).collect(),
         cache_counts: sources.proxy_counters.as_ref().map(|counters| counters.cache.each_ref().map(AppCounters::get)),
         is_counting: sources.proxy_counters.is_some(),
@@ -683,8 +683,7 @@ fn local_app(report: &LocalAppReport) -> LocalAppView {
 }
 
 fn member_view(member: &Member) -> MemberView {
-    let Permissions { domains, offers, uses } =
-        member.pass.as_ref().map(|pass| pass.permissions.clone()).unwrap_or_default();
+    let Permissions { domains, offers, uses } = member.pass.as_ref().map_or_default(|pass| pass.permissions.clone());
 
     MemberView {
         id: member.id.to_string(),

@@ -293,7 +293,7 @@ impl Driver {
         }
 
         let Inputs { roster, pools, certificates, .. } = &self.inputs;
-        let certificates = certificates.as_ref().map(|reports| reports.get().to_vec()).unwrap_or_default();
+        let certificates = certificates.as_ref().map_or_default(|reports| reports.get().to_vec());
         let alerts = self.core.state().ledger.alerts();
         evidence::collect(alerts, &self.baselines, &roster.get(), &pools.get(), &certificates, Instant::now())
     }

@@ -270,7 +270,7 @@ fn mode_notes(lb: &LbConfig, generator: Option<&Generator>) -> String {
     for note in lb.ignored_keys(generator) {
         text += &format!("note: {note}\n");
     }
-    for caveat in generator.map(Generator::caveats).unwrap_or_default() {
+    for caveat in generator.map_or_default(Generator::caveats) {
         text += &format!("caveat: {caveat}\n");
     }
 

@@ -129,7 +129,7 @@ async fn show_leave(node: &Client, limit: Duration) {
 
     while seen_at.elapsed() < limit {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
-        let problems = node.status().await.map(|status| status.problems).unwrap_or_default();
+        let problems = node.status().await.map_or_default(|status| status.problems);
         let Some(step) = problems.into_iter().find(|problem| problem.kind == LEAVING_NAME) else { continue };
 
         seen_at = Instant::now();
@@ -296,7 +296,7 @@ pub(super) async fn post_restart(
         .saturating_add(watch.unwrap_or_default());
 
     let action = watch.map_or_else(|| "restart?".to_owned(), |watch| format!("restart?watch={}ms&", watch.as_millis()));
-    let program = program.map(|name| format!("program={name}&")).unwrap_or_default();
+    let program = program.map_or_default(|name| format!("program={name}&"));
     post_within(node, &(action + &program), deadline, limit).await
 }
 
@@ -305,7 +305,7 @@ pub(super) async fn show_progress(node: &Client, name: Option<&ProgramName>) -> 
     let mut shown = String::new();
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
-        let programs = node.status().await.map(|status| status.programs).unwrap_or_default();
+        let programs = node.status().await.map_or_default(|status| status.programs);
 
         let progress = programs
             .into_iter()

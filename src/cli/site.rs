@@ -386,7 +386,7 @@ impl Change<'_> {
 
         let site = &self.site.name;
         let deadline = self.deadline.as_millis();
-        let watch = self.watch.map(|watch| format!("&watch={}ms", watch.as_millis())).unwrap_or_default();
+        let watch = self.watch.map_or_default(|watch| format!("&watch={}ms", watch.as_millis()));
         let path = format!("/v1/deploy?site={site}&step={}&deadline={deadline}ms{watch}", step.as_str());
 
         tokio::select! {

@@ -138,8 +138,8 @@ fn add_program_facts(facts: &mut Facts, view: &StatusView) {
         let name = &program.name;
         let command = &program.command;
         let state = program.state.as_str();
-        let pid = program.pid.map(|pid| format!(", process {pid}")).unwrap_or_default();
-        let exit = program.last_exit_status.map(|status| format!(", last exit status {status}")).unwrap_or_default();
+        let pid = program.pid.map_or_default(|pid| format!(", process {pid}"));
+        let exit = program.last_exit_status.map_or_default(|status| format!(", last exit status {status}"));
 
         facts.add("program", &format!("{name} ({command}), {state}{pid}, restarts {}{exit}", program.restarts));
         if let Some(progress) = &program.progress {

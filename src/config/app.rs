@@ -235,7 +235,7 @@ fn smoke_test(section: &mut Section<'_>) -> Option<Vec<SmokePath>> {
 /// Records an error for each key that cannot be combined with the protocol, `internal`, `socket`, `files` or
 /// `backends`. Call this after all keys were taken.
 fn reject_unsupported_keys(section: &Section<'_>, protocol: Option<Protocol>, is_internal: bool) {
-    let mut unsupported = protocol.map(unsupported_keys).unwrap_or_default();
+    let mut unsupported = protocol.map_or_default(unsupported_keys);
 
     if is_internal {
         let http_keys = AppSettings::http_keys().into_iter().filter(|key| *key != "smoke-test");

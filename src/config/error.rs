@@ -75,7 +75,7 @@ impl SourcePosition {
     /// configuration file, or else the current one (an empty path).
     pub(super) fn directory(&self) -> PathBuf {
         match &self.origin {
-            Origin::File(file) => file.parent().map(Path::to_owned).unwrap_or_default(),
+            Origin::File(file) => file.parent().map_or_default(Path::to_owned),
             _ => PathBuf::new(),
         }
     }

@@ -101,7 +101,7 @@ pub type SourceStates = BTreeMap<Source, Arc<SourceState>>;
 /// Reads `source` until `stop` is cancelled, and publishes the result of each read in `states`. If `states` already
 /// has a list for the source, that list stays in use until the first successful read.
 pub async fn follow(source: Source, states: watch::Sender<SourceStates>, stop: CancellationToken) {
-    let mut state = states.get().get(&source).map(|state| SourceState::clone(state)).unwrap_or_default();
+    let mut state = states.get().get(&source).map_or_default(|state| SourceState::clone(state));
     let mut reader = Reader::new(source.open());
     let mut names = NameCache::default();
 

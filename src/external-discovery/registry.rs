@@ -96,7 +96,7 @@ impl fmt::Display for Registry {
         }
 
         let servers: Vec<String> = self.servers.iter().map(|(host, port)| format!("{host}:{port}")).collect();
-        let database = self.database.map(|number| format!("{number}/")).unwrap_or_default();
+        let database = self.database.map_or_default(|number| format!("{number}/"));
         f.write_str(&redact::url(&format!("{scheme}://{}/{database}{key}", servers.join(","))))
     }
 }

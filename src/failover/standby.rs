@@ -74,7 +74,7 @@ pub async fn run(balancers: Balancers, mut settings: watch::Receiver<Settings>, 
         let saved_name = standby.name.clone();
         let due = standby.update(&others.get_and_update(), timeout, now);
         if standby.name != saved_name {
-            file.write(&standby.name.as_ref().map(write_line).unwrap_or_default());
+            file.write(&standby.name.as_ref().map_or_default(write_line));
         }
 
         let is_overdue = due.is_some_and(|due| due <= now);

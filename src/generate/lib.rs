@@ -702,7 +702,7 @@ impl Run {
         // If the reload still fails, point the administrator to the ports that other programs use.
         if let Err(Error::Reload(error)) = &mut attempt.outcome {
             for port in self.ports_in_use(rejected::tcp_ports(pools)).await {
-                let earlier = error.remedy().map(|hint| format!("{hint}, and ")).unwrap_or_default();
+                let earlier = error.remedy().map_or_default(|hint| format!("{hint}, and "));
                 *error = error.clone().with_remedy(format!("{earlier}check which program has port {port}"));
             }
         }

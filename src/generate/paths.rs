@@ -112,7 +112,7 @@ pub(crate) fn rule(prefix: &str, path: &str, case: &Case) -> String {
 
     let is_below = |prefix: &str| format!(r"(?={}(?:/|\z))", literal(prefix));
     let route = if prefix.is_empty() { String::new() } else { is_below(prefix) };
-    let spelling = case.spelling.as_ref().map(|spelling| is_below(spelling.as_str())).unwrap_or_default();
+    let spelling = case.spelling.as_ref().map_or_default(|spelling| is_below(spelling.as_str()));
     format!("^{route}{spelling}(?i){}{end}", literal(path))
 }
 

@@ -265,7 +265,7 @@ impl<'a> PoolTable<'a> {
     /// number. The routes are sorted, so names do not change between runs.
     fn unique_name(&mut self, route: &Route) -> String {
         let (listen, transport, domain, path) = route_key(route);
-        let domain = domain.map(|domain| domain.to_string()).unwrap_or_default();
+        let domain = domain.map_or_default(|domain| domain.to_string());
         let hash = fnv1a(&format!("{listen} {} {domain} {path}", transport.as_str()));
         let stem = format!("scrimp-{listen}-{}-{hash:08x}", route.pool.app);
 
@@ -427,7 +427,7 @@ fn backend_model(address: String, id: u64, backend: &Backend, server_name: Optio
         address,
         weight: backend.weight.get(),
         backup: false,
-        cookie: backend.cookie.map(|cookie| cookie.to_string()).unwrap_or_default(),
+        cookie: backend.cookie.map_or_default(|cookie| cookie.to_string()),
         is_usable: true,
         node: backend.node_name.to_string(),
         protocol: backend.protocol.as_str(),

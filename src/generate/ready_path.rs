@@ -61,7 +61,7 @@ pub struct ReadyModel {
 
 impl ReadyModel {
     pub(crate) fn new(address: Address, identity: Option<&Identity>) -> Self {
-        let (cluster, node) = identity.map(|own| (own.cluster.to_string(), own.node.to_string())).unwrap_or_default();
+        let (cluster, node) = identity.map_or_default(|own| (own.cluster.to_string(), own.node.to_string()));
         Self { path: PATH, address: address.socket().to_string(), cluster, node }
     }
 }

@@ -57,7 +57,7 @@ pub struct TemplateError {
 impl TemplateError {
     pub(crate) fn failure(&self) -> Failure {
         let Self { file, line, what, remedy } = self;
-        let line = line.map(|line| format!(", line {line}")).unwrap_or_default();
+        let line = line.map_or_default(|line| format!(", line {line}"));
         Failure::new(format!("template {file}{line}: {what}"), *remedy)
     }
 }

@@ -271,7 +271,7 @@ impl Model {
             shared: table.shared,
             backend_tls: BackendTlsModel {
                 verify: environment.backend_tls.verify,
-                ca: environment.backend_tls.ca.as_deref().map(path_text).unwrap_or_default(),
+                ca: environment.backend_tls.ca.as_deref().map_or_default(path_text),
             },
             thumbprint: environment.thumbprint.clone(),
             ready,
@@ -555,8 +555,8 @@ fn server(
         path_map: 0,
         challenges: false,
         redirects: false,
-        chain: files.map(|files| path_text(&files.files.chain)).unwrap_or_default(),
-        key: files.map(|files| path_text(&files.files.key)).unwrap_or_default(),
+        chain: files.map_or_default(|files| path_text(&files.files.chain)),
+        key: files.map_or_default(|files| path_text(&files.files.key)),
         otherwise: if locations.iter().any(|location| location.path == "/") { "pool" } else { "not-found" },
         locations,
     }

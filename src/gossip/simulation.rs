@@ -566,7 +566,7 @@ impl Simulation {
     /// Lets a paused or throttled host catch up. Like the real driver, it alternates between reading up to 64 datagrams
     /// and handling timers.
     fn take_turn(&mut self, host: u32) {
-        let delayed = self.host_mut(host).map(|node| std::mem::take(&mut node.delayed)).unwrap_or_default();
+        let delayed = self.host_mut(host).map_or_default(|node| std::mem::take(&mut node.delayed));
         let run = self.host(host).map_or(0, |node| node.run);
         for completion in delayed {
             self.complete(host, run, completion);
@@ -892,7 +892,7 @@ impl Simulation {
 
     /// Returns how one host sees another.
     fn seen(&self, observer: u32, subject: u32) -> PeerView {
-        let view = self.host(observer).map(|node| node.view.as_slice()).unwrap_or_default();
+        let view = self.host(observer).map_or_default(|node| node.view.as_slice());
         view.get(subject as usize).copied().unwrap_or_default()
     }
 

@@ -118,7 +118,7 @@ impl Server {
         let by_topic = self.documents.get();
         let digest = digest.as_ref().map_or(&[][..], |digest| digest);
         let document = by_topic.get(&topic).and_then(|documents| documents.get(digest));
-        document.map(|document| [&[FOUND], &document[..]].concat()).unwrap_or_default()
+        document.map_or_default(|document| [&[FOUND], &document[..]].concat())
     }
 
     /// Responds to a new machine, if it has a valid invitation.

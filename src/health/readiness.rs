@@ -104,8 +104,7 @@ pub fn reached_apps(pools: &Pools) -> Option<BTreeSet<u32>> {
     let apps: BTreeSet<_> = reached.map(|pool| pool.scope()).collect();
 
     let digests = apps.iter().map(|(app, site)| {
-        let [a, b, c, d, ..] =
-            digest_of(format!("{app} {}", site.map(ToString::to_string).unwrap_or_default()).as_bytes());
+        let [a, b, c, d, ..] = digest_of(format!("{app} {}", site.map_or_default(ToString::to_string)).as_bytes());
         u32::from_be_bytes([a, b, c, d])
     });
     (apps.len() <= APPS_MAX).then(|| digests.collect())

@@ -106,7 +106,7 @@ impl SilenceCheck {
             };
 
             let readiness = back.readiness().unwrap_or_default();
-            let reason = readiness.reason().map(ToString::to_string).unwrap_or_default();
+            let reason = readiness.reason().map_or_default(ToString::to_string);
             Problem::new(name, format!("balancer {name} was silent, and is not ready yet: {reason}"))
         })
     }

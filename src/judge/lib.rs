@@ -205,7 +205,7 @@ impl Judge {
             if !known.is_some_and(|suspect| suspect.is_about(endpoint, watch)) {
                 let earlier =
                     known.or_else(|| self.suspects.values().find(|other| other.is_same_site_and_node(endpoint)));
-                let pages = earlier.map(|earlier| earlier.pages.for_next_program()).unwrap_or_default();
+                let pages = earlier.map_or_default(|earlier| earlier.pages.for_next_program());
                 self.suspects.insert(key.clone(), Suspect::new(endpoint, watch, pages));
             }
         }

@@ -127,7 +127,7 @@ impl Site {
     /// its main domain and at each domain that both versions serve.
     #[must_use]
     pub fn comparisons(&self, app: &App, old: &Self) -> Vec<Comparison> {
-        let pages = app.smoke_test().map(|test| test.pages).unwrap_or_default();
+        let pages = app.smoke_test().map_or_default(|test| test.pages);
         pages.iter().flat_map(|page| self.compare_page(app, page, old)).collect()
     }
 
@@ -399,7 +399,7 @@ impl<'a> Visit<'a> {
 
         if table.strip_path && !table.prefix.is_root() {
             let rest = path.rest(&table.prefix).unwrap_or_default();
-            let query = path.query().map(|query| format!("?{query}")).unwrap_or_default();
+            let query = path.query().map_or_default(|query| format!("?{query}"));
             if rest.is_empty() {
                 return self.respond(301, Some(format!("{}/{query}", table.prefix)));
             }

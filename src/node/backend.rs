@@ -204,7 +204,7 @@ impl Backend {
         let mut node = Node::start(config, Role::Backend).await?;
         let mut old = node.old.take();
         let takeover_deadline = Instant::now() + CHECK_TIMEOUT;
-        let handover = old.as_mut().map(|(_, old)| std::mem::take(&mut old.programs)).unwrap_or_default();
+        let handover = old.as_mut().map_or_default(|(_, old)| std::mem::take(&mut old.programs));
         let launcher = Launcher::inherit().context("cannot use the launcher of the old process")?.or(launcher);
 
         // 2. Choose the ports of the applications, and start their file servers and health checks.

@@ -165,7 +165,7 @@ impl Lists {
 
     fn reports(&self, apps: &[AppConfig]) -> Vec<ListReport> {
         let report = |app: &AppConfig, source: &Source| {
-            let source_state = self.states.get(source).map(|state| SourceState::clone(state)).unwrap_or_default();
+            let source_state = self.states.get(source).map_or_default(|state| SourceState::clone(state));
             ListReport {
                 app: Some(app.app.name.clone()),
                 source: source.to_string(),

@@ -163,7 +163,7 @@ fn add_slash(request: &Request<Incoming>) -> io::Result<Response<Body>> {
     let is_reading = matches!(*request.method(), Method::GET | Method::HEAD);
     let mut response = empty(if is_reading { StatusCode::MOVED_PERMANENTLY } else { StatusCode::PERMANENT_REDIRECT });
 
-    let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
+    let query = request.uri().query().map_or_default(|query| format!("?{query}"));
     let location = scrimp_files::with_slash(request.uri().path()) + &query;
     response.headers_mut().insert(LOCATION, location.try_into().map_err(io::Error::other)?);
     Ok(response)

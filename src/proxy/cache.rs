@@ -252,7 +252,7 @@ impl Cache {
         }
 
         let newest = state.entries.peek(key).and_then(|variants| variants.first());
-        let variant = newest.map(|cached| cached.response.terms.variant(headers)).unwrap_or_default();
+        let variant = newest.map_or_default(|cached| cached.response.terms.variant(headers));
         let url = self.hasher.hash_one(key);
         let variant = self.hasher.hash_one(variant);
         let fill_id = |serial| FillId { url, variant, serial };

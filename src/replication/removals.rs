@@ -146,7 +146,7 @@ fn of_keys(removals: &Removals, credentials: &Credentials) -> Removals {
 /// from the old process of an upgrade.
 pub fn restore(gossip: &Gossip, state: &StateDirectory, inherited: Option<StoredRemovals>) {
     let mut saved = saved(state).content().unwrap_or_default();
-    saved.merge(&inherited.map(StoredRemovals::unproven).unwrap_or_default());
+    saved.merge(&inherited.map_or_default(StoredRemovals::unproven));
     gossip.removals.send_replace(Arc::new(of_keys(&saved, &gossip.credentials.get())));
 }
 
@@ -238,7 +238,7 @@ impl Trust {
         self.applied = is_known.then(|| Arc::clone(&removals));
 
         let last = self.last.replace(Arc::clone(&roster));
-        let dropped = last.as_ref().map(|last| dropped_passes(last, &roster)).unwrap_or_default();
+        let dropped = last.as_ref().map_or_default(|last| dropped_passes(last, &roster));
         pools.revoke(|pass| removals.revokes(pass) || dropped.contains(&pass));
 
         // Until the list of removed backends is loaded, exclude all invited backends, because any of them may be on it.

@@ -75,7 +75,7 @@ fn log_panics() {
 
         let thread = std::thread::current();
         let thread = thread.name().unwrap_or("without a name");
-        let location = panic.location().map(ToString::to_string).unwrap_or_default();
+        let location = panic.location().map_or_default(ToString::to_string);
         let reason = panic.payload_as_str().unwrap_or("no reason given");
         tracing::error!("thread {thread} panicked at {location}: {reason}{more}");
 

@@ -584,7 +584,7 @@ impl Location {
         // too long to be useful.
         let is_long = cause.contains("no credentials found in chain");
         let cause = if is_long { String::new() } else { format!(": {cause}") };
-        let profile = self.url.profile.as_ref().map(|profile| format!(" {profile}")).unwrap_or_default();
+        let profile = self.url.profile.as_ref().map_or_default(|profile| format!(" {profile}"));
         Failure::new(
             format!(
                 "was not contacted: no credentials were found in the environment, the AWS profile{profile} or this machine's role{cause}"

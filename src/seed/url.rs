@@ -246,7 +246,7 @@ fn unknown_key(key: &str) -> String {
 
     let is_near = |known: &str| key.contains(known) || strsim::damerau_levenshtein(known, key) <= 2;
     let nearest = KEYS.iter().find(|known| is_near(known));
-    let hint = nearest.map(|known| format!("; did you mean {known}?")).unwrap_or_default();
+    let hint = nearest.map_or_default(|known| format!("; did you mean {known}?"));
     format!("unknown setting {key:?}; the settings are {}{hint}", KEYS.join(", "))
 }
 

@@ -72,7 +72,7 @@ impl PublicAddress {
 /// Reserved IP. `source` may override the default endpoint. Returns `None` if the query fails.
 pub async fn droplet_anchor(source: Option<Source>) -> Option<Ipv4Addr> {
     const PATH: &str = "/metadata/v1/interfaces/public/0/anchor_ipv4/address";
-    let endpoint = source.and_then(PublicAddress::new).map(|client| client.endpoint).unwrap_or_default();
+    let endpoint = source.and_then(PublicAddress::new).map_or_default(|client| client.endpoint);
 
     let response = endpoint.request(Method::GET, PATH, &[], REQUEST_TIMEOUT).await.ok()?;
     body(response, PATH).ok()??.trim().parse().ok()

@@ -78,7 +78,9 @@ fn acl_lets_others_write(acl: &[u8], owning_group: u32) -> bool {
     const MASK: u16 = 0x10;
     const WRITE: u16 = 0x02;
 
-    acl.get(4..).unwrap_or_default().chunks_exact(8).any(|entry| {
+    let (entries, _) = acl.get(4..).unwrap_or_default().as_chunks::<8>();
+
+    entries.iter().any(|entry| {
         let tag = u16::from_le_bytes([entry[0], entry[1]]);
         let permissions = u16::from_le_bytes([entry[2], entry[3]]);
         let id = u32::from_le_bytes([entry[4], entry[5], entry[6], entry[7]]);

@@ -43,7 +43,7 @@ pub(super) fn read(root: &mut Json, file_source: &dyn FileSource, plan: &mut Pla
         }
     }
 
-    let apps = root.get("apps").map(Json::entries).unwrap_or_default();
+    let apps = root.get("apps").map_or_default(Json::entries);
     let tls = apps.iter().find_map(|(name, app)| (name == "tls").then_some(app));
     for (name, app) in apps {
         match name.as_str() {
@@ -133,7 +133,7 @@ fn texts_of<'j>(table: &'j Json, key: &str) -> Vec<&'j str> {
 fn server(server: &Json, shared: &Shared<'_>, plan: &mut Plan) {
     server_settings(server, plan);
     let ports = listen_ports(server, plan);
-    let routes = server.get("routes").map(Json::elements).unwrap_or_default();
+    let routes = server.get("routes").map_or_default(Json::elements);
 
     for HostGroup { matchers, domains } in host_groups(routes, plan) {
         let guard = guards::of_server(server, &domains);
@@ -226,7 +226,7 @@ fn server_settings(server: &Json, plan: &mut Plan) {
 /// Returns the ports at which a server listens on all addresses, and reports its other `listen` entries.
 fn listen_ports(server: &Json, plan: &mut Plan) -> Vec<Port> {
     let mut ports = Vec::new();
-    for address in server.get("listen").map(Json::elements).unwrap_or_default() {
+    for address in server.get("listen").map_or_default(Json::elements) {
         match address.text().strip_prefix(':').and_then(|port| port.parse::<Port>().ok()) {
             Some(port) => ports.push(port),
             None => list(plan, address, ONE_ADDRESS),
@@ -276,7 +276,7 @@ fn host_groups<'j>(routes: &'j [Json], plan: &mut Plan) -> Vec<HostGroup<'j>> {
 /// Collects the `host` matchers of these routes and their subroutes, each with its valid hosts.
 fn host_matchers<'j>(routes: &'j [Json], all: &mut Vec<(&'j Json, Vec<DomainPattern>)>, plan: &mut Plan) {
     for route in routes {
-        let matchers = route.get("match").map(Json::elements).unwrap_or_default();
+        let matchers = route.get("match").map_or_default(Json::elements);
         for hosts in matchers.iter().filter_map(|matcher| matcher.get("host")) {
             let domain = |host: &Json| {
                 let domain = host.text().parse::<DomainPattern>();
@@ -285,8 +285,8 @@ fn host_matchers<'j>(routes: &'j [Json], all: &mut Vec<(&'j Json, Vec<DomainPatt
             all.push((hosts, hosts.elements().iter().filter_map(domain).collect()));
         }
 
-        for handler in route.get("handle").map(Json::elements).unwrap_or_default() {
-            host_matchers(handler.get("routes").map(Json::elements).unwrap_or_default(), all, plan);
+        for handler in route.get("handle").map_or_default(Json::elements) {
+            host_matchers(handler.get("routes").map_or_default(Json::elements), all, plan);
         }
     }
 }

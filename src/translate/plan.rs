@@ -526,7 +526,7 @@ impl Plan {
         let mut dropped: Vec<Service> =
             self.services.extract_if(.., |service| !service.app.check().is_empty()).collect();
         for Service { position, setting, app, .. } in &dropped {
-            let reason = app.check().first().map(ToString::to_string).unwrap_or_default();
+            let reason = app.check().first().map_or_default(ToString::to_string);
             let message = format!("scrimp would refuse this, so it is left out ({})", super::notes::shown(&reason));
             self.notes.list(position, setting, message);
         }

@@ -205,7 +205,7 @@ fn application(app: &Json, plan: &mut Plan) {
     };
 
     let mut domains = Vec::new();
-    for domain in app.get("domains").map(Json::elements).unwrap_or_default() {
+    for domain in app.get("domains").map_or_default(Json::elements) {
         match domain.text().parse::<DomainPattern>() {
             Ok(domain) => domains.push(domain),
             Err(_) => list(plan, domain, "scrimp knows hosts like www.example.com and *.example.com"),

@@ -95,7 +95,7 @@ impl Upstream {
     pub(super) fn text(&self) -> String {
         match &self.local {
             Some(Local::Files { directory: path, .. } | Local::File(path) | Local::Socket(path)) => path.clone(),
-            None => self.backends.first().map(|backend| backend.address(HTTP_PORT)).unwrap_or_default(),
+            None => self.backends.first().map_or_default(|backend| backend.address(HTTP_PORT)),
         }
     }
 
@@ -280,7 +280,7 @@ impl Site {
         let Line { position, setting } = &old.line;
         format!(
             "scrimp cannot protect {}{} as {} line {} does ({}), so this is left out: it would be open to all. {hint}",
-            self.domains.first().map(ToString::to_string).unwrap_or_default(),
+            self.domains.first().map_or_default(ToString::to_string),
             shown(&probe.path),
             shown(&position.file),
             position.line,

@@ -51,7 +51,7 @@ struct SoakCluster {
 impl SoakCluster {
     fn new(cgroup: Option<&Cgroup>) -> Self {
         let mut cluster = Cluster::new();
-        cluster.under = cgroup.map(Cgroup::under).unwrap_or_default();
+        cluster.under = cgroup.map_or_default(Cgroup::under);
         let [web, chat, tcp, udp] = [(); 4].map(|()| cluster.listen().port());
         Self { ports: Ports { web, chat, tcp, udp }, authority: Authority::new(), cluster }
     }

@@ -380,7 +380,7 @@ fn unusual_requests_of_curl_pass() {
         (&["--request", "GET", "--data", "hello", "--header", "Host: site.example"], "site", "content-length: 5\r\n"),
     ] {
         // Skip HAProxy for HTTP/1.0: it forwards that version unchanged, and the origins of these tests reject it.
-        let haproxy = Some(balancers.haproxy).filter(|_| !arguments.contains(&"--http1.0"));
+        let haproxy = (!arguments.contains(&"--http1.0")).then_some(balancers.haproxy);
         for address in [balancers.proxy.address(balancers.port), balancers.nginx].into_iter().chain(haproxy) {
             let mut curl = require::command("curl");
             curl.args(["--silent", "--max-time", "10"]).args(arguments);

@@ -1095,11 +1095,11 @@ fn urgent_bytes_stay_in_the_stream() {
             bytes
         });
         let mut sent = Vec::new();
-        for letter in [b'a', b'b', b'c'] {
+        for letter in *b"abc" {
             client.write_all(&vec![letter; bytes]).unwrap();
             // Send the urgent byte at the end of a write, so that it may be the last byte of one of the proxy's reads.
             socket2::SockRef::from(&client).send_out_of_band(b"!").unwrap();
-            sent.extend(std::iter::repeat_n(letter, bytes).chain([b'!']));
+            sent.extend(std::iter::repeat_n(letter, bytes).chain(*b"!"));
         }
         client.write_all(b"end").unwrap();
         sent.extend(b"end");

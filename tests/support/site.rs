@@ -177,7 +177,7 @@ impl Site {
 /// of `[lb]`.
 pub fn generate_mode(template: &str, Config { target, check, reload, .. }: &Config, lb: &str) -> String {
     let check = check.as_ref().expect("a check command");
-    let reload = reload.as_ref().map(|words| format!("reload = {words:?}\n")).unwrap_or_default();
+    let reload = reload.as_ref().map_or_default(|words| format!("reload = {words:?}\n"));
     format!(
         "mode = \"generate\"\n{lb}\n[lb.generate]\ntemplate = {template:?}\ntarget = {target:?}\ncheck = {check:?}\n{reload}"
     )

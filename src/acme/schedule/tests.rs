@@ -448,9 +448,9 @@ impl Pair {
         let mut pair = Self([(); 2].map(|()| World::new(&offers(&["shop.de"]))));
         pair.0[1].now = pair.0[0].now;
 
-        for at in 0..2 {
-            pair.0[at].is_authority_up = false;
-            pair.0[at].core = Core::default();
+        for balancer in &mut pair.0 {
+            balancer.is_authority_up = false;
+            balancer.core = Core::default();
         }
         pair.run(Duration::from_secs(1));
         pair

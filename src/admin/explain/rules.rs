@@ -84,7 +84,7 @@ pub(super) fn notes(
             && let Some(rest) = path.rest(&rules.prefix)
         {
             if rest.is_empty() && matches!(method, "GET" | "HEAD") {
-                let query = path.query().map(|query| format!("?{query}")).unwrap_or_default();
+                let query = path.query().map_or_default(|query| format!("?{query}"));
                 break 'steps redirect("strip-path", &format!("{}/{query}", rules.prefix));
             }
             let rest = rest.trim_start_matches('/');

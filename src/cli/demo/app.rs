@@ -91,7 +91,7 @@ impl App {
     fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         let name = &self.name;
         let path = request.uri().path();
-        let version = self.release.map(|release| format!(", version {}", release.version)).unwrap_or_default();
+        let version = self.release.map_or_default(|release| format!(", version {}", release.version));
         let text = format!("{} {path} served by {name}{version}\n", request.method());
         let mut response = Response::new(Full::new(Bytes::from(text)));
 

@@ -126,7 +126,7 @@ impl Processes {
     /// Starts nginx, and returns the path of the file that the balancer writes for it. Returns `None` if the demo runs
     /// without nginx.
     pub(super) async fn start_nginx(&mut self) -> anyhow::Result<Option<String>> {
-        let words = self.nginx.as_ref().map(|nginx| nginx.command(&self.directory, &[])).unwrap_or_default();
+        let words = self.nginx.as_ref().map_or_default(|nginx| nginx.command(&self.directory, &[]));
         let Some((program, arguments)) = words.split_first() else { return Ok(None) };
 
         fs::create_dir(self.directory.join(nginx::INCLUDED_DIRECTORY)).context("cannot create nginx's directory")?;
@@ -260,8 +260,7 @@ health = "{HEALTH_PATH}"
     /// Returns the last lines of all logs.
     pub(super) fn logs(&self) -> String {
         let mut names: Vec<PathBuf> = fs::read_dir(&self.directory)
-            .map(|entries| entries.filter_map(|entry| Some(entry.ok()?.path())).collect())
-            .unwrap_or_default();
+            .map_or_default(|entries| entries.filter_map(|entry| Some(entry.ok()?.path())).collect());
         names.retain(|path| path.extension() == Some(OsStr::new("log")));
         names.sort();
 

@@ -73,7 +73,7 @@ impl SiteFiles {
 
     /// Returns the text of the saved site. It is empty if there is none.
     pub(super) fn installed_text(&self) -> String {
-        self.installed().map(|site| site.text).unwrap_or_default()
+        self.installed().map_or_default(|site| site.text)
     }
 
     /// Returns the site's saved variables, or `None` if there are none that can be read.

@@ -116,7 +116,7 @@ fn rows(view: &OverviewView, backends: &[(&AppView, &BackendView)]) -> Table {
             &number(traffic.map(|traffic| millis(traffic.p99_ms))),
             &number(backend.recent_errors.map(|errors| errors.to_string())),
             &number(backend.recent_failures.map(|failures| failures.to_string())),
-            &traffic.map(|traffic| bars(&traffic.requests)).unwrap_or_default(),
+            &traffic.map_or_default(|traffic| bars(&traffic.requests)),
         ]);
     }
 

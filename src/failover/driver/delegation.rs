@@ -148,10 +148,10 @@ pub async fn run(cluster: ClusterName, balancers: Balancers, handle: Handle) {
 
     loop {
         let dns = settings.get_and_update().dns;
-        let names = dns.as_ref().map(|dns| dns.names.clone()).unwrap_or_default();
-        let provider = dns.as_ref().map(|dns| dns.provider.describe()).unwrap_or_default();
-        let delay = dns.as_ref().map(|dns| dns.provider.propagation()).unwrap_or_default();
-        let ttl = dns.as_ref().map(|dns| dns.provider.ttl).unwrap_or_default();
+        let names = dns.as_ref().map_or_default(|dns| dns.names.clone());
+        let provider = dns.as_ref().map_or_default(|dns| dns.provider.describe());
+        let delay = dns.as_ref().map_or_default(|dns| dns.provider.propagation());
+        let ttl = dns.as_ref().map_or_default(|dns| dns.provider.ttl);
         let expect = |reports: &[FailoverReport]| -> Vec<Expected> {
             let addresses = own.get().failover.public_addresses.clone();
             names.iter().filter_map(|name| expectation(name, &cluster, reports, &addresses)).collect()

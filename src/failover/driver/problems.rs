@@ -73,7 +73,7 @@ fn describe(warning: &Warning, all: &[Warning], settings: &Settings) -> (Kind, P
             (UNVERIFIED, Problem::new(format!("{address} of {target}"), message).with_remedy(fix))
         }
         Warning::ForeignServer { address, holder } => {
-            let at = holder.address.map(|own| format!(" at {own}")).unwrap_or_default();
+            let at = holder.address.map_or_default(|own| format!(" at {own}"));
             let message = format!(
                 "the floating IP {address} stays with machine {}{at}, which is not a balancer of this cluster but \
                  serves HTTP",

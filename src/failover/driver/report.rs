@@ -58,7 +58,7 @@ pub(super) fn targets(
             ok: !warnings.iter().any(is_provider_warning),
             read_at: observation.and_then(|_| reads.0.get(&target)).copied(),
             points_here: observation.is_some_and(|observation| observation.is_own),
-            destinations: observation.map(|observation| observation.entries.clone()).unwrap_or_default(),
+            destinations: observation.map_or_default(|observation| observation.entries.clone()),
         }
     };
 

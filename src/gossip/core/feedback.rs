@@ -204,7 +204,7 @@ impl Core {
             let received = peer.feedback.last_received();
             let current = received.filter(|last| last.version >= self.record.version);
             let open = current.and_then(|last| last.offer.open);
-            let idle = received.map(|last| last.offer.idle).unwrap_or_default();
+            let idle = received.map_or_default(|last| last.offer.idle);
 
             // A balancer that has seen the query, but sends no verdict, has a version that does not know the question.
             // It must not block each deploy until it is upgraded.
@@ -250,7 +250,7 @@ impl Core {
                 balancer: record.name.clone(),
                 version: record.scrimp_version.clone(),
                 is_current: received.is_some_and(|last| last.version >= self.record.version),
-                warnings: received.map(|last| last.offer.warnings.clone()).unwrap_or_default(),
+                warnings: received.map_or_default(|last| last.offer.warnings.clone()),
             })
         };
 

@@ -76,7 +76,7 @@ impl Core {
     /// its documents hold its votes in the election of database primaries. Without these votes, a database that several
     /// machines offer would take no connections.
     pub(super) fn publish_indexes(&mut self) {
-        let members = self.published.roster.as_ref().map(|roster| roster.members.as_slice()).unwrap_or_default();
+        let members = self.published.roster.as_ref().map_or_default(|roster| roster.members.as_slice());
         let is_listed = |node: NodeId| members.iter().any(|member| member.id == node && member.state.is_active());
         let balancers = self.peers.iter().filter(|(_, peer)| peer.is_balancer());
 

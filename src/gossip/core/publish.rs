@@ -357,7 +357,7 @@ impl Peer {
             distance: self.echo.as_ref().and_then(|echo| echo.distance.get()),
             is_stopping: self.record.as_ref().is_some_and(|record| record.presence == Presence::Stopping),
             version: self.record.as_ref().and_then(|record| record.scrimp_version.clone()),
-            deploys: self.record.as_ref().map(|record| record.deploys.clone()).unwrap_or_default(),
+            deploys: self.record.as_ref().map_or_default(|record| record.deploys.clone()),
             pass: self.trust.pass.clone(),
             is_behind_nat: self.is_behind_nat(),
             offer,

@@ -276,7 +276,7 @@ mod tests {
             let lists: Vec<Clients> = lists.iter().map(|text| list(text).unwrap()).collect();
             let merged = Clients::merge(lists.iter());
             assert_eq!(merged, Clients::merge(lists.iter().rev()));
-            assert_eq!(merged.map(|list| list.to_string()).unwrap_or_default(), expected);
+            assert_eq!(merged.map_or_default(|list| list.to_string()), expected);
         }
     }
 }

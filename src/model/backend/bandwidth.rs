@@ -95,9 +95,8 @@ impl Transfer {
     /// Begins a transfer. Without a `client`, it is treated as the only transfer of a separate client.
     #[must_use]
     pub fn new(app: &Arc<AppLoad>, direction: Direction, client: Option<IpAddr>) -> Self {
-        let waiting = client
-            .map(|client| Arc::clone(app.pace(direction).clients.lock().entry(client).or_default()))
-            .unwrap_or_default();
+        let waiting =
+            client.map_or_default(|client| Arc::clone(app.pace(direction).clients.lock().entry(client).or_default()));
         Self { app: Arc::clone(app), direction, client, waiting, is_waiting: false }
     }
 

@@ -501,7 +501,7 @@ impl<'a> RouteBuilder<'a> {
         // All remaining backends are drained. If that is because the last serving backend has disappeared, it is an
         // outage and not planned maintenance, unless the user has removed the missing machines from the cluster, or has
         // deleted the application there.
-        let expected = last.map(|last| self.deletions.remaining_nodes(last)).unwrap_or_default();
+        let expected = last.map_or_default(|last| self.deletions.remaining_nodes(last));
         let is_outage = expected.difference(&claim.names).any(|gone| !self.inputs.removed.contains(gone));
         if is_outage { None } else { Some(self.now) }
     }
@@ -743,7 +743,7 @@ impl<'a> RouteBuilder<'a> {
             return Arc::clone(same);
         }
 
-        let last_pools = self.last_pools.get(&app).map(Vec::as_slice).unwrap_or_default();
+        let last_pools = self.last_pools.get(&app).map_or_default(Vec::as_slice);
         let pool = match last_pools.iter().find(|pool| is_same(pool)) {
             Some(same) => Arc::clone(same),
             None => {

@@ -484,7 +484,7 @@ impl Elections {
 
         let mut databases = BTreeMap::new();
         for (app, election) in &mut elections {
-            let offers = offers.get(app).map(Vec::as_slice).unwrap_or_default();
+            let offers = offers.get(app).map_or_default(Vec::as_slice);
             let peers: Vec<Election> =
                 votes.peers.iter().map(|peer| peer.0.get(app).cloned().unwrap_or_default()).collect();
             election.advance(offers, &peers, votes, removed);

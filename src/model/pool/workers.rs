@@ -59,7 +59,7 @@ struct KnownWorker {
 impl KnownWorker {
     fn running(instance: &WorkerInstance<'_>, since: Instant) -> Self {
         let pass = instance.member.pass.as_ref().filter(|pass| pass.origin != Origin::ClusterKey);
-        let permissions = pass.map(|pass| pass.permissions.clone()).unwrap_or_default();
+        let permissions = pass.map_or_default(|pass| pass.permissions.clone());
         let invitation = match pass.map(|pass| &pass.origin) {
             Some(Origin::Reusable(invitation)) => Some(invitation.name.clone()),
             _ => None,

@@ -132,7 +132,7 @@ impl Backend {
         };
 
         let saved = SiteFile::read(&site.name, SiteFile::installed_path(&site.name));
-        let is_saved = saved.map(|saved| saved.text).unwrap_or_default() == site.text;
+        let is_saved = saved.map_or_default(|saved| saved.text) == site.text;
         let step = if is_saved { DeployStep::Finish } else { DeployStep::RollBack };
         let version = if is_saved { "its saved file" } else { "its previous settings" };
         warn!("the deploy of {} was interrupted: the site follows {version}", site.name);

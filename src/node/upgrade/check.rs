@@ -77,7 +77,7 @@ impl Reached {
 
         if !missing.is_empty() {
             let refusal = pools.refused.iter().find(|refused| missing.contains(&refused.app));
-            let reason = refusal.map(|refused| format!(" ({})", refused.reason)).unwrap_or_default();
+            let reason = refusal.map_or_default(|refused| format!(" ({})", refused.reason));
             return Err(format!("it reaches no backend of {}{reason}", list_names(missing.iter())));
         }
 
@@ -118,7 +118,7 @@ impl Offered {
         let is_lost = |one: &&LocalAppReport| one.state == AppState::Starting && self.apps.contains(&one.app.name);
         let Some(LocalAppReport { app, reason, .. }) = reports.iter().find(is_lost) else { return Ok(()) };
 
-        let reason = reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
+        let reason = reason.as_ref().map_or_default(|reason| format!(" ({reason})"));
         Err(format!("{} fails its health check there{reason}", app.name))
     }
 

@@ -82,7 +82,7 @@ pub(crate) struct Absent {
 impl Absent {
     fn of(member: &Member) -> Option<Self> {
         let Member { id, role, address, since, state, .. } = *member;
-        let workers = member.offer.as_ref().map(|offer| offer.workers.clone()).unwrap_or_default();
+        let workers = member.offer.as_ref().map_or_default(|offer| offer.workers.clone());
         let has_left = state == MemberState::Left;
         Some(Self { id, name: member.name.clone()?, role: role?, address, since, has_left, workers })
     }

@@ -93,7 +93,7 @@ impl Offering {
             is_complete(verdicts) || verdicts.values().any(|verdict| *verdict == Some(Verdict::Passed))
         };
         let replies = self.propose(&apps, is_enough).await;
-        replies.map(|Replies { surroundings, .. }| Survey { apps, surroundings }).unwrap_or_default()
+        replies.map_or_default(|Replies { surroundings, .. }| Survey { apps, surroundings })
     }
 
     /// Asks for a dry run of `apps`. Returns `None` if there are none, or if the offer has no room for them.

@@ -32,8 +32,10 @@ impl IndexWriter {
 
 /// Returns the name and value of each header in `index`. `lines` is the text of these headers.
 pub(crate) fn headers<'b>(index: &'b [u8], mut lines: &'b [u8]) -> impl Iterator<Item = (&'b [u8], &'b [u8])> {
-    index.chunks_exact(ENTRY_BYTES).map_while(move |entry| {
-        let entry = u64::from_le_bytes(entry.try_into().ok()?);
+    let (entries, _) = index.as_chunks::<ENTRY_BYTES>();
+
+    entries.iter().map_while(move |entry| {
+        let entry = u64::from_le_bytes(*entry);
         let is_unused = entry == 0;
         if is_unused {
             return None;

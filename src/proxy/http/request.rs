@@ -456,7 +456,7 @@ impl Request {
 
     /// Returns how long the request has waited for a backend and its response.
     pub(crate) fn waited(&self) -> Duration {
-        self.waits_since.map(|since| since.elapsed()).unwrap_or_default()
+        self.waits_since.map_or_default(|since| since.elapsed())
     }
 
     /// Returns the host in lower case, without port and final dot.

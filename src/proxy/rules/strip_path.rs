@@ -30,7 +30,7 @@ pub(super) fn apply(request: &mut Request) -> Verdict {
     let Some(target) = request.read_path() else { return Verdict::Break(OwnResponse::page(Page::BadGateway)) };
 
     if request.is_get_or_head() && !request.is_upgrade() && target.rest(&prefix) == Some("") {
-        let query = target.query().map(|query| format!("?{query}")).unwrap_or_default();
+        let query = target.query().map_or_default(|query| format!("?{query}"));
         let response = OwnResponse::redirect(true, "this path ends with a slash", format!("{prefix}/{query}"));
         return Verdict::Break(response.by_step(RuleStep::StripPath));
     }

@@ -41,7 +41,7 @@ impl Names {
     /// support no certificate with the exact name.
     pub(super) fn wildcards(&self, host: &str) -> &[usize] {
         let Some((_, parent)) = host.split_once('.') else { return &[] };
-        self.wildcard.get(parent).map(Vec::as_slice).unwrap_or_default()
+        self.wildcard.get(parent).map_or_default(Vec::as_slice)
     }
 
     /// Whether a request for `host` may come over a connection that was opened for `sni`. It may if both names are

@@ -118,7 +118,7 @@ impl<T> Flows<T> {
     }
 
     fn owner_of(&self, group: Group) -> Owner {
-        self.groups.get(group.0 as usize).and_then(Option::as_ref).map(|lists| lists.owner).unwrap_or_default()
+        self.groups.get(group.0 as usize).and_then(Option::as_ref).map_or_default(|lists| lists.owner)
     }
 
     pub(super) fn find(&self, key: &Key) -> Option<FlowId> {

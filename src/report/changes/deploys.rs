@@ -35,8 +35,8 @@ fn describe(node: &NodeName, deploy: &Deploy) -> String {
         return details.map_or_else(|| format!("the log of {node} says why"), ToString::to_string);
     }
 
-    let check = deploy.only_check.map(|check| format!(", {}", check.as_str())).unwrap_or_default();
-    let summary = details.map(|summary| format!("; {summary}")).unwrap_or_default();
+    let check = deploy.only_check.map_or_default(|check| format!(", {}", check.as_str()));
+    let summary = details.map_or_default(|summary| format!("; {summary}"));
     format!("the new program serves{check}{summary}")
 }
 
@@ -48,7 +48,7 @@ pub fn log(node: &NodeName, deploy: &Deploy, details: &str, events: &EventLog) {
         DeployOutcome::RolledBack => "was rolled back",
         DeployOutcome::Failed => "failed",
     };
-    let release = deploy.release.as_ref().map(|release| format!(" (release {release})")).unwrap_or_default();
+    let release = deploy.release.as_ref().map_or_default(|release| format!(" (release {release})"));
 
     for app in &deploy.apps {
         let text = format!("the deploy of {app}{release} on {node} {ending}: {}", details.replace("\n ", ";"));

@@ -28,7 +28,7 @@ pub(super) struct Gap {
 impl Gap {
     /// Begins a gap. A rollback passes the gap of its deploy as `earlier`, so that the result covers both.
     pub(super) fn begin(apps: Vec<AppName>, cause: Cause, began: Instant, earlier: Option<Self>) -> Self {
-        let earlier = earlier.map(|gap| gap.length(began)).unwrap_or_default();
+        let earlier = earlier.map_or_default(|gap| gap.length(began));
         Self { apps, cause, began, ended: None, earlier }
     }
 

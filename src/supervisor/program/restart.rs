@@ -160,7 +160,7 @@ impl Restart {
         self.only_check = saw_no_requests.then_some(check);
         self.watch_summary = watched.as_ref().map(|watched| watched.text.replace("\n ", ";"));
 
-        let check = self.only_check.map(|check| format!(", {}", check.as_str())).unwrap_or_default();
+        let check = self.only_check.map_or_default(|check| format!(", {}", check.as_str()));
         let notes = self.remarks.drain(..).chain(watched.map(|watched| watched.text));
         notes.fold(format!("restarted: process {pid} serves now{check}"), |text, note| format!("{text}; {note}"))
     }
@@ -714,7 +714,7 @@ impl ProgramSupervisor {
             if let Some(note) = &note {
                 warn!("restart: {note}");
             }
-            reply(note.map(|note| format!("; {note}")).unwrap_or_default());
+            reply(note.map_or_default(|note| format!("; {note}")));
         });
         retired
     }

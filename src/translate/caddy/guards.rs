@@ -23,7 +23,7 @@ pub(super) fn others<'j>(table: &'j Json, harmless: &'static str) -> impl Iterat
 /// Returns a setting of `server` that may refuse requests for `domains` before any route runs, such as client
 /// certificates (mTLS). `None` if there is no such setting.
 pub(super) fn of_server<'j>(server: &'j Json, domains: &[DomainPattern]) -> Option<&'j Json> {
-    let elements = |key: &str| server.get(key).map(Json::elements).unwrap_or_default();
+    let elements = |key: &str| server.get(key).map_or_default(Json::elements);
     let mut lines: Vec<&Json> = others(server, SERVER).collect();
 
     let is_harmless = |wrapper: &&Json| match wrapper.text_of("wrapper") {

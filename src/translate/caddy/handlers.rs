@@ -129,7 +129,7 @@ impl<'j> Run<'_, 'j> {
         match handler.text_of("handler").unwrap_or_default() {
             "subroute" => {
                 handler.note_unknown_keys(&["handler", "routes"], &mut self.plan.notes);
-                return self.routes(handler.get("routes").map(Json::elements).unwrap_or_default());
+                return self.routes(handler.get("routes").map_or_default(Json::elements));
             }
             "reverse_proxy" if has_only(PROXY) => {
                 return self.reverse_proxy(handler).or_else(|| unknown("scrimp cannot use this backend"));
@@ -302,7 +302,7 @@ impl<'j> Run<'_, 'j> {
         }
 
         let mut location = None;
-        for (name, values) in handler.get("headers").map(Json::entries).unwrap_or_default() {
+        for (name, values) in handler.get("headers").map_or_default(Json::entries) {
             let [value] = values.elements() else { return None };
             match name.as_str() {
                 "Location" => location = Some(value.text()),

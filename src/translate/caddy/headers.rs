@@ -36,7 +36,7 @@ fn headers_of(operation: &Json) -> impl Iterator<Item = (&str, &Json)> {
 /// Translates a Caddy handler's changes of request headers into the settings in `keys`. Returns `false` if scrimp
 /// cannot change one of these headers: a client could then supply a value that Caddy used to overwrite.
 pub(super) fn change_request(request: Option<&Json>, site: &Site, keys: &mut Keys, plan: &mut Plan) -> bool {
-    for (operation, headers) in request.map(Json::entries).unwrap_or_default() {
+    for (operation, headers) in request.map_or_default(Json::entries) {
         for (name, json) in headers_of(headers) {
             let is_hop_by_hop = ["connection", "upgrade"].contains(&&*name.to_ascii_lowercase());
             if header(name, "").is_err() && !is_hop_by_hop {

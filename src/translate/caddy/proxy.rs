@@ -40,7 +40,7 @@ pub(super) fn upstream(handler: &Json, plan: &mut Plan) -> Option<Upstream> {
     let weights = handler.get("load_balancing").map(|balancing| self::balancing(balancing, &mut upstream, plan));
     let weights = weights.unwrap_or_default();
 
-    let members = handler.get("upstreams").map(Json::elements).unwrap_or_default();
+    let members = handler.get("upstreams").map_or_default(Json::elements);
     if let [only] = members
         && let Some(path) = only.text_of("dial").and_then(|dial| dial.strip_prefix("unix/"))
         && let Some(socket) = upstream.clone().at_socket(path)
@@ -194,7 +194,7 @@ fn active_check(active: &[(String, Json)]) -> Option<Health> {
 
 /// Sets the health check of `upstream`, and reports the settings of `health_checks` that scrimp does not have.
 fn health(checks: &Json, upstream: &mut Upstream, plan: &mut Plan) {
-    let active = checks.get("active").map(Json::entries).unwrap_or_default();
+    let active = checks.get("active").map_or_default(Json::entries);
     if let Some(health) = active_check(active) {
         upstream.health = Some(health);
     }

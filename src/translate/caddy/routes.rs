@@ -99,7 +99,7 @@ impl<'j> Context<'j> {
     /// Adds the paths and methods in `json`, which is a route, a handler or a set of matchers, and in all that it
     /// contains. `stripped` holds the prefixes that an earlier handler may have removed from the path.
     fn mention(&self, json: &'j Json, stripped: &mut Vec<&'j str>, mentions: &mut Mentions) {
-        let sets = json.get("match").map(Json::elements).unwrap_or_default();
+        let sets = json.get("match").map_or_default(Json::elements);
         let is_for_other_hosts = |set: &Json| set.get("host").is_some_and(|hosts| self.has_host(hosts) == Some(false));
         if !sets.is_empty() && sets.iter().all(is_for_other_hosts) {
             return;
@@ -124,7 +124,7 @@ impl<'j> Context<'j> {
 
         let before = stripped.len();
         for key in ["match", "not", "handle", "routes"] {
-            for inner in json.get(key).map(Json::elements).unwrap_or_default() {
+            for inner in json.get(key).map_or_default(Json::elements) {
                 self.mention(inner, stripped, mentions);
             }
         }
@@ -236,7 +236,7 @@ impl<'j> Run<'_, 'j> {
                 continue;
             }
 
-            let sets = route.get("match").map(Json::elements).unwrap_or_default();
+            let sets = route.get("match").map_or_default(Json::elements);
             if !sets.is_empty() && !sets.iter().any(|set| self.matches(set)) {
                 continue;
             }
@@ -244,7 +244,7 @@ impl<'j> Run<'_, 'j> {
             route.note_unknown_keys(&["match", "handle", "group", "terminal"], &mut self.plan.notes);
             self.groups.extend(group);
 
-            let handlers = route.get("handle").map(Json::elements).unwrap_or_default();
+            let handlers = route.get("handle").map_or_default(Json::elements);
             if let Some(handling) = handlers.iter().find_map(|handler| self.handler(handler)) {
                 return Some(handling);
             }

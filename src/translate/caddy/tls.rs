@@ -28,7 +28,7 @@ pub(super) fn files(tls: &Json, plan: &mut Plan) {
             // later, for each site.
             "automation" => {
                 value.note_unknown_keys(&["policies"], &mut plan.notes);
-                for policy in value.get("policies").map(Json::elements).unwrap_or_default() {
+                for policy in value.get("policies").map_or_default(Json::elements) {
                     policy.note_unknown_keys(&["subjects", "issuers"], &mut plan.notes);
                 }
             }
@@ -52,7 +52,7 @@ fn file(certificate: &Json, plan: &mut Plan) {
 
 /// Reports unknown settings in the TLS policies of a server.
 pub(super) fn policies(server: &Json, plan: &mut Plan) {
-    for policy in server.get("tls_connection_policies").map(Json::elements).unwrap_or_default() {
+    for policy in server.get("tls_connection_policies").map_or_default(Json::elements) {
         policy.note_unknown_keys(&["match", "certificate_selection", "client_authentication", "alpn"], &mut plan.notes);
 
         let parts = [("match", "sni"), ("certificate_selection", "any_tag")];
@@ -68,7 +68,7 @@ pub(super) fn policies(server: &Json, plan: &mut Plan) {
 pub(super) fn is_secure(server: &Json, port: Port, http_port: Port, domains: &[DomainPattern]) -> bool {
     let options = server.get("automatic_https");
     let is_off = options.is_some_and(|options| options.text_of("disable") == Some("true"));
-    let skipped = options.map(|options| super::texts_of(options, "skip")).unwrap_or_default();
+    let skipped = options.map_or_default(|options| super::texts_of(options, "skip"));
     let is_skipped = domains.iter().all(|domain| skipped.contains(&domain.to_string().as_str()));
 
     let has_policy = server.get("tls_connection_policies").is_some_and(|policies| !policies.is_unset());
@@ -83,7 +83,7 @@ pub(super) fn certificates(
     domains: &[DomainPattern],
     plan: &mut Plan,
 ) {
-    let policies = server.get("tls_connection_policies").map(Json::elements).unwrap_or_default();
+    let policies = server.get("tls_connection_policies").map_or_default(Json::elements);
     let has_file = |domain: &DomainPattern| {
         let selected = policies.iter().filter(|policy| policy.get("certificate_selection").is_some());
         let mut names = selected.filter_map(|policy| policy.get("match")?.get("sni")).flat_map(Json::texts);
@@ -95,7 +95,7 @@ pub(super) fn certificates(
     for domain in domains.iter().filter(|domain| !has_file(domain)) {
         let name = domain.to_string();
         let policy = tls.and_then(|tls| policy(tls, &name));
-        let issuers = policy.and_then(|policy| policy.get("issuers")).map(Json::elements).unwrap_or_default();
+        let issuers = policy.and_then(|policy| policy.get("issuers")).map_or_default(Json::elements);
         let is_internal = issuers.iter().any(|issuer| issuer.text_of("module") == Some("internal"));
 
         let message = if is_internal || !name.contains('.') || name.ends_with(".localhost") {

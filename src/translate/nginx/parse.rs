@@ -222,7 +222,7 @@ mod tests {
     fn parsed(text: &str) -> Result<String, String> {
         fn show(block: &[Directive]) -> String {
             let one = |directive: &Directive| {
-                let inner = directive.block.as_ref().map(|block| format!(" {{{}}}", show(block))).unwrap_or_default();
+                let inner = directive.block.as_ref().map_or_default(|block| format!(" {{{}}}", show(block)));
                 format!("{}:{}{inner}", directive.position, directive.text())
             };
 

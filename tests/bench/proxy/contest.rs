@@ -95,7 +95,7 @@ impl From<Outcome> for Sample {
 
 impl Entrant<'_> {
     pub fn sample(&self) -> anyhow::Result<Sample> {
-        let tree = self.peer.map(|peer| peer.tree.clone()).unwrap_or_default();
+        let tree = self.peer.map_or_default(|peer| peer.tree.clone());
         Sample::take(&self.name, &tree, &self.run)
     }
 }

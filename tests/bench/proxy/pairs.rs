@@ -121,7 +121,7 @@ impl<'a> Pair<'a> {
     }
 
     pub fn balancer(&self) -> Tree {
-        self.processes.last().map(Process::tree).unwrap_or_default()
+        self.processes.last().map_or_default(Process::tree)
     }
 
     pub fn stop_backends(&mut self) {

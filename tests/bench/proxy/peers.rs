@@ -333,11 +333,7 @@ impl Start<'_> {
         let program = self.program.canonicalize().unwrap_or_default();
         let prefix = program.ancestors().nth(2).unwrap_or(&program);
         let paths = ["lib", "lib64", "share"].map(|lib| prefix.join(lib).join("nginx/modules/ngx_stream_module.so"));
-        paths
-            .iter()
-            .find(|path| path.is_file())
-            .map(|path| format!("load_module {};", path.display()))
-            .unwrap_or_default()
+        paths.iter().find(|path| path.is_file()).map_or_default(|path| format!("load_module {};", path.display()))
     }
 
     fn haproxy(&self) -> anyhow::Result<Peer> {

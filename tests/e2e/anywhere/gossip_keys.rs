@@ -20,7 +20,7 @@ fn reload(node: &Node) -> String {
 /// Sends a request and returns the body of the response, or an empty string if there is none.
 fn answer(listen: SocketAddr) -> String {
     let answer = http_get(listen, "example.com", "/").ok().filter(|(status, _)| *status == 200);
-    answer.map(|(_, body)| body).unwrap_or_default()
+    answer.map_or_default(|(_, body)| body)
 }
 
 fn wait_answer(lb: &Node, listen: SocketAddr, name: &str) {

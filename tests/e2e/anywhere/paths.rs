@@ -40,7 +40,7 @@ fn origin(lab: &Lab, host: &str, ip: &str, name: &'static str) -> Origin {
 /// Sends a request to the balancer on the host `lb`. Returns the body, or an empty string after an error.
 fn ask(lab: &Lab) -> String {
     let answer = lab.inside("lb", || http_get(lab.at("lb", 80), "localhost", "/"));
-    answer.ok().filter(|(status, _)| *status == 200).map(|(_, body)| body).unwrap_or_default()
+    answer.ok().filter(|(status, _)| *status == 200).map_or_default(|(_, body)| body)
 }
 
 /// Starts a node that advertises the address of its host.

@@ -307,7 +307,7 @@ fn reload_and_upgrade_move_nothing(way: Way) {
     let calls = |lb: &Node| lb.metric("scrimp_failover_provider_calls_total{result=\"succeeded\"}");
     let (upgraded, mut before) = (Instant::now(), None);
     let has_read_late = || {
-        let now = Some(nodes.map(calls)).filter(|_| upgraded.elapsed() > Duration::from_secs(10))?;
+        let now = (upgraded.elapsed() > Duration::from_secs(10)).then(|| nodes.map(calls))?;
         before.get_or_insert(now).iter().zip(now).all(|(before, now)| now > *before).then_some(())
     };
     support::poll_slowly(DEADLINE, "both balancers read again", String::new, has_read_late);

@@ -70,7 +70,7 @@ fn floating(cluster: &Cluster) -> String {
 
 /// Returns the settings that follow `[lb]` for generate mode.
 fn generate(template: &str, config: scrimp_generate::Config) -> String {
-    let reload = config.reload.map(|reload| format!("reload = {reload:?}\n")).unwrap_or_default();
+    let reload = config.reload.map_or_default(|reload| format!("reload = {reload:?}\n"));
     let (target, check) = (config.target, config.check.unwrap());
     format!(
         "mode = \"generate\"\n[lb.generate]\ntemplate = {template:?}\ntarget = {target:?}\ncheck = {check:?}\n{reload}"

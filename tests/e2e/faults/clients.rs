@@ -273,7 +273,9 @@ impl Clients {
 fn connector(world: &World) -> TlsConnector {
     let (file, mut roots) = (world.lab.inside(services::HOST, || world.services.pebble.root()), RootCertStore::empty());
     roots.add(CertificateDer::from_pem_file(file).unwrap()).unwrap();
-    let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
+    let mut config =
+        builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots).with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec()];
     Arc::new(config).into()
 }

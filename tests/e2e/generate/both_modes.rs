@@ -23,9 +23,9 @@ pub(crate) struct BothModes {
 impl BothModes {
     /// Waits until both balancers serve the application that listens at `port`. `more` are further settings of it.
     pub(crate) fn new(port: u16, certificate: Option<&Certificate>, more: &str) -> Self {
-        let certificate = certificate
-            .map(|Certificate { chain, key }| format!("[[lb.certificate]]\nchain = {chain:?}\nkey = {key:?}\n"))
-            .unwrap_or_default();
+        let certificate = certificate.map_or_default(|Certificate { chain, key }| {
+            format!("[[lb.certificate]]\nchain = {chain:?}\nkey = {key:?}\n")
+        });
         let (cluster, place) = (Cluster::new(), Place::new());
         let (proxy, nginx) = (cluster.listen(), SocketAddr::from(([127, 0, 0, 1], place.port())));
         let nodes = [

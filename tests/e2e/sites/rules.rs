@@ -56,7 +56,7 @@ fn mirror(fields: &'static str) -> Origin {
     Origin::http(move |request| {
         let head: String = request.fields.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
         let body = format!("{}\n{head}", request.line);
-        let location = request.field("wanted-location").map(|to| format!("location: {to}\r\n")).unwrap_or_default();
+        let location = request.field("wanted-location").map_or_default(|to| format!("location: {to}\r\n"));
         Some(format!("HTTP/1.1 200 OK\r\n{fields}{location}content-length: {}\r\n\r\n{body}", body.len()).into_bytes())
     })
 }

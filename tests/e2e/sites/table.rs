@@ -239,7 +239,7 @@ fn check_ambiguous_requests() {
     ];
 
     for request in requests {
-        let received = ask(OUTSIDER, request).map(|response| response.text().to_owned()).unwrap_or_default();
+        let received = ask(OUTSIDER, request).map_or_default(|response| response.text().to_owned());
         let has_plain_target = received.contains("> GET /") && !received.contains("..;");
         let is_clear = has_plain_target && received.contains("> host: shop.example\n");
         assert!(is_clear || !received.contains("> GET"), "{received:.300}");

@@ -240,7 +240,7 @@ fn flood_of_new_sources_keeps_known_flows() {
     let cluster = Cluster::new();
     let listen = cluster.listen();
     let lb = cluster.balancer("lb", &format!("[lb.limits]\nudp-flows = {FLOWS}\n[lb.timeouts]\nudp-idle = \"5m\"\n"));
-    let specs = [b'a', b'b'].map(|name| format!("echo:{}/udp,listen={}", echo_server(name), listen.port()));
+    let specs = b"ab".map(|name| format!("echo:{}/udp,listen={}", echo_server(name), listen.port()));
     let _backends: Vec<_> =
         ["na", "nb"].iter().zip(&specs).map(|(name, spec)| cluster.backend(name, &[spec])).collect();
     lb.wait_ready_backends("echo", 2);

@@ -36,7 +36,7 @@ fn labels<'c>(file: &str, code: &'c str) -> Vec<&'c str> {
         }
         let ends = ["(&self, purpose: &str", "(purpose: &str", " = |purpose|"].map(|text| before.rfind(text));
         let wrapper = ends.into_iter().max().flatten().and_then(|end| before[..end].rsplit(' ').next());
-        let given = wrapper.map(|name| calls(code, name)).unwrap_or_default();
+        let given = wrapper.map_or_default(|name| calls(code, name));
         let given: Option<Vec<_>> = given.into_iter().map(|(_, arguments)| literal(arguments)).collect();
         let given = given.filter(|given| !given.is_empty() && label.trim_start().starts_with("purpose,"));
         found.extend(given.unwrap_or_else(|| panic!("src/{file}: give `derive` its label as a literal")));

@@ -48,7 +48,7 @@ fn offered_keys(file: &str, apps: &[String]) -> Vec<String> {
     fs::write(etc.path().join("config.toml"), file).unwrap();
     let (flags, env) = (Common::default(), |_: &str| None::<String>);
     let sources = Sources { apps, etc: etc.path(), ..Sources::new(&flags, &env) };
-    let errors = scrimp_config::load(&sources, Purpose::Inspect).err().map(|errors| errors.0).unwrap_or_default();
+    let errors = scrimp_config::load(&sources, Purpose::Inspect).err().map_or_default(|errors| errors.0);
     let start = format!("\"{UNKNOWN}\" is not known here: use ");
     let list = errors.iter().find_map(|error| error.message.strip_prefix(&start)).unwrap_or_default();
     list.split([',', ' ']).filter(|word| !["", "or"].contains(word)).map(str::to_owned).collect()

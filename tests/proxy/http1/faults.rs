@@ -369,7 +369,7 @@ fn client_reset_frees_both_connections() {
         (mute.address, Some(&mute), "GET /mute HTTP/1.1\r\nHost: a\r\n\r\n"),
     ] {
         let proxy = HttpProxy::with(&[address], without_timeouts).streaming(&[address]);
-        let before = log.map(|log| log.log().connections.len()).unwrap_or_default();
+        let before = log.map_or_default(|log| log.log().connections.len());
         let mut client = proxy.client();
         client.send(part);
         if let Some(log) = log {

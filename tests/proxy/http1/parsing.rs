@@ -338,10 +338,7 @@ fn invalid_or_conflicting_lengths_are_refused() {
     add_invalid_transfer_encodings(&mut table);
 
     table.clause("RFC 9112 2.2: too many empty lines before a request");
-    table.refuse(
-        R400,
-        &[b"\r\n\r\n\r\n\r\n\r\nGET / HTTP/1.1\r\nHost: a.example\r\n\r\n", &[b'\r', b'\n'].repeat(3000)],
-    );
+    table.refuse(R400, &[b"\r\n\r\n\r\n\r\n\r\nGET / HTTP/1.1\r\nHost: a.example\r\n\r\n", &b"\r\n".repeat(3000)]);
 
     table.run();
 }

@@ -256,9 +256,9 @@ impl World {
         self.counter += 1;
         let last = self.machines[index].run.take();
         let now = self.instant();
-        let state = last.as_ref().map(|last| last.state.clone()).unwrap_or_default();
+        let state = last.as_ref().map_or_default(|last| last.state.clone());
         let leaving = last.as_ref().filter(|last| last.state.is_leaving);
-        let leave = leaving.map(|last| Leave::resume(last.leave.drain(), self.ttl(), now)).unwrap_or_default();
+        let leave = leaving.map_or_default(|last| Leave::resume(last.leave.drain(), self.ttl(), now));
 
         self.machines[index].run = Some(Run {
             id: last.as_ref().map_or(NodeId(self.counter), |last| last.id),

@@ -518,7 +518,7 @@ impl Merger<'_> {
         let mut entries: Vec<PathValues> = Vec::new();
         cases.for_each(|case, request| {
             let general = entries.iter().rfind(|other| other.case.has(&other.path, request));
-            let values = self.values(&cases.path, general.map(|other| other.case.clone()).unwrap_or_default(), request);
+            let values = self.values(&cases.path, general.map_or_default(|other| other.case.clone()), request);
             if general != Some(&values) {
                 entries.push(PathValues { case, ..values });
             }

@@ -232,7 +232,7 @@ fn tcp_applications_share_a_port_by_server_name() {
     let apps = [named("exact", &["db.a.com"]), named("wide", &["*.a.com", "b.com"])];
     let by_name = pools(&[node(1, &apps)]);
     let found = |pools: &Pools, name: Option<&str>| match pools.tcp_port_routes(port(5000)) {
-        Some(PortRoutes::Tcp(routes)) => routes.find(name).map(|pool| shown(pool)).unwrap_or_default(),
+        Some(PortRoutes::Tcp(routes)) => routes.find(name).map_or_default(|pool| shown(pool)),
         _ => "not tcp".to_owned(),
     };
 

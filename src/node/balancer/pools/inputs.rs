@@ -57,7 +57,7 @@ impl InputChannels {
         PoolInputs {
             settings: self.settings.get_and_update(),
             machine,
-            cookie_key: self.credentials.get_and_update().cluster_keys.first().map(CookieKey::of).unwrap_or_default(),
+            cookie_key: self.credentials.get_and_update().cluster_keys.first().map_or_default(CookieKey::of),
             connect_failures: self.connect_failures.get_and_update(),
             open_ports: Arc::new(self.open_ports.get_and_update().open()),
             tunnels: self.tunnels.get_and_update(),

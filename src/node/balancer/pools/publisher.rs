@@ -281,7 +281,7 @@ fn is_routes_line(line: &str) -> bool {
 fn shadows_route(route: &Route, pools: &Pools) -> bool {
     let Some(PortRoutes::Http(routes)) = pools.tcp_port_routes(route.listen) else { return false };
 
-    let host = route.domain.as_ref().map(ToString::to_string).unwrap_or_default();
+    let host = route.domain.as_ref().map_or_default(ToString::to_string);
     let is_same = |own: &Route| own.listen == route.listen && own.domain == route.domain && own.path == route.path;
     routes.find(&host, route.path.as_str()).is_some() && !pools.routes.iter().any(is_same)
 }

@@ -105,7 +105,7 @@ fn check_settings(offer: &Arc<Offer>, template: Option<&TemplateSupport>) -> Set
     for (app, _) in &offer.apps {
         warnings.extend(unknown_settings(app));
 
-        let missing = template.map(|template| template.missing_keys(app)).unwrap_or_default();
+        let missing = template.map_or_default(|template| template.missing_keys(app));
         let (required, optional): (Vec<AppKey>, Vec<AppKey>) = missing.into_iter().partition(|key| key.is_required);
         if !required.is_empty() {
             let names = Vec::from_iter(required.iter().map(|key| key.name));

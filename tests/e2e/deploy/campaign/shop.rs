@@ -98,7 +98,7 @@ impl Shop {
 
             let status = action.parse().unwrap_or(200);
             let location = words.next().map(|target| target.replace("/SELF", "SELF").replace("SELF", path));
-            let location = location.map(|target| format!("Location: {target}\r\n")).unwrap_or_default();
+            let location = location.map_or_default(|target| format!("Location: {target}\r\n"));
             let is_truncated = action == "truncate";
             let length = self.page.len() + usize::from(is_truncated);
             let response = format!("HTTP/1.1 {status} X\r\n{location}Content-Length: {length}\r\n\r\n{}", self.page);

@@ -62,7 +62,7 @@ fn tcp_client_that_reconnects_waits_for_the_command() {
 fn deploy_behind(config: &scrimp_generate::Config, template: &str) {
     let (cluster, app) = (Cluster::new(), StreamingApp::new("a"));
     let (target, check) = (&config.target, config.check.as_ref().unwrap());
-    let reload = config.reload.as_ref().map(|reload| format!("reload = {reload:?}\n")).unwrap_or_default();
+    let reload = config.reload.as_ref().map_or_default(|reload| format!("reload = {reload:?}\n"));
     let generate = format!("template = {template:?}\ntarget = {target:?}\ncheck = {check:?}\n{reload}");
     let _lb = cluster.start("lb", "lb", &format!("[lb]\nmode = \"generate\"\n[lb.generate]\n{generate}"), &[]);
     let listen = SocketAddr::from(([127, 0, 0, 1], cluster.listen().port()));

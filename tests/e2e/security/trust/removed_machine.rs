@@ -195,7 +195,7 @@ impl World {
 
     /// Returns the body of the response to a visitor, or an empty string if there is none.
     fn get(&self, at: usize, path: &str) -> String {
-        http_get(self.listen[at], DOMAIN, path).map(|(_, body)| body).unwrap_or_default()
+        http_get(self.listen[at], DOMAIN, path).map_or_default(|(_, body)| body)
     }
 
     /// Runs `scrimp revoke` until it exits with status 0. It fails while the balancer still expects a confirmation from

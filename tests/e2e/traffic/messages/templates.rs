@@ -26,7 +26,7 @@ fn generating(template: &str, config: &Config, origin: &Origin) -> Site {
 
 fn check_headers(template: &str, config: &Config) {
     let origin = Origin::http(|request| {
-        let own = request.field("x-own").map(|id| format!("x-request-id: {id}\r\n")).unwrap_or_default();
+        let own = request.field("x-own").map_or_default(|id| format!("x-request-id: {id}\r\n"));
         let text: String = request.fields.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
         Some(format!("HTTP/1.1 200 OK\r\n{own}content-length: {}\r\n\r\n{text}", text.len()).into_bytes())
     });

@@ -153,7 +153,7 @@ pub(super) fn page_requests(member: &Member, apps: &[App], granted: &[Route], po
         offered.any(|(old, state)| old.name == app.name && *state == AppState::Ready)
     };
     let pages = apps.iter().filter(|app| !is_ready(app)).flat_map(|app| {
-        let pages = app.smoke_test().map(|test| test.pages).unwrap_or_default();
+        let pages = app.smoke_test().map_or_default(|test| test.pages);
         pages.into_iter().enumerate().map(move |(index, page)| (app, index, page))
     });
 

@@ -71,7 +71,7 @@ fn list(key: &str, all: impl Iterator<Item = Value>, request: &Request) -> Optio
     };
     let page = Page::of(all, number, request.number("per_page").unwrap_or(100).min(500));
 
-    let next = page.next().map(|next| format!("{CURSOR}{next}")).unwrap_or_default();
+    let next = page.next().map_or_default(|next| format!("{CURSOR}{next}"));
     Some((200, json!({ key: page.items, "meta": { "total": page.total, "links": { "next": next, "prev": "" } } })))
 }
 
