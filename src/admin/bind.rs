@@ -224,6 +224,8 @@ fn socket_error(path: &Path, source: io::Error) -> AdminError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn unix(path: &Path) -> Result<Listener, AdminError> {
@@ -249,7 +251,7 @@ mod tests {
         let other = UnixListener::bind(&path).unwrap();
 
         let error = unix(&path).unwrap_err();
-        assert!(matches!(error, AdminError::SocketInUse(_)), "{error}");
+        assert_matches!(error, AdminError::SocketInUse(_), "{error}");
         assert!(error.to_string().contains("--admin"), "{error}");
 
         drop(other);
@@ -266,7 +268,7 @@ mod tests {
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
         socket.bind(&SockAddr::unix(&path).unwrap()).unwrap();
 
-        assert!(matches!(unix(&path), Err(AdminError::SocketInUse(_))));
+        assert_matches!(unix(&path), Err(AdminError::SocketInUse(_)));
 
         socket.listen(1).unwrap();
         std::os::unix::net::UnixStream::connect(&path).unwrap();
@@ -278,7 +280,7 @@ mod tests {
         let path = directory.path().join("precious");
         fs::write(&path, "data").unwrap();
 
-        assert!(matches!(unix(&path), Err(AdminError::NotASocket(_))));
+        assert_matches!(unix(&path), Err(AdminError::NotASocket(_)));
         assert_eq!(fs::read_to_string(&path).unwrap(), "data");
     }
 

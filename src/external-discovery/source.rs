@@ -203,6 +203,8 @@ impl fmt::Display for Source {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -210,8 +212,8 @@ mod tests {
         for text in ["redis:6379", "consul:8500", "srv:80", "docker:2375", "web,weight=5"] {
             assert_eq!(text.parse(), Ok(Source::Fixed(text.to_owned())));
         }
-        assert!(matches!("redis://host/web".parse(), Ok(Source::Registry(_))));
-        assert!(matches!("exec:cat list".parse(), Ok(Source::Command(_))));
+        assert_matches!("redis://host/web".parse(), Ok(Source::Registry(_)));
+        assert_matches!("exec:cat list".parse(), Ok(Source::Command(_)));
         assert!("redis:web".parse::<Source>().is_err());
     }
 

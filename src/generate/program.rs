@@ -88,6 +88,8 @@ pub fn shorten(text: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use scrimp_sys::testing::{has_ended, until};
 
     use super::*;
@@ -99,7 +101,7 @@ mod tests {
     #[tokio::test]
     async fn output_of_failed_program_is_one_line() {
         let error = run(&shell("echo one >&2; printf 'two\\033[1m\\n' >&2; exit 3")).await.unwrap_err();
-        assert!(matches!(&error, ProgramError::Failed { output, .. } if output == "one; two [1m"), "{error}");
+        assert_matches!(&error, ProgramError::Failed { output, .. } if output == "one; two [1m", "{error}");
     }
 
     #[tokio::test]
@@ -125,7 +127,7 @@ mod tests {
 
         let ended = tokio::time::timeout(Duration::from_secs(20), running).await.expect("the program is killed");
         let error = ended.unwrap().unwrap_err();
-        assert!(matches!(error, ProgramError::Time(..)), "{error}");
+        assert_matches!(error, ProgramError::Time(..), "{error}");
         until("the child has ended", || has_ended(noted().trim().parse().unwrap()));
     }
 

@@ -229,6 +229,8 @@ fn get_message(buf: &mut impl Buf) -> Result<Message<Identity>, CodecError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -303,7 +305,7 @@ mod tests {
         for addr in ["0.0.0.0:1", "255.255.255.255:1", "224.0.0.1:1", "[::]:1", "[ff02::1]:1", "10.0.0.1:0"] {
             let mut bytes = bytes::BytesMut::new();
             put_address(&mut bytes, addr.parse().unwrap());
-            assert!(matches!(get_address(&mut bytes), Err(CodecError::Address)), "{addr}");
+            assert_matches!(get_address(&mut bytes), Err(CodecError::Address), "{addr}");
         }
     }
 
@@ -311,6 +313,6 @@ mod tests {
     fn full_packet_refuses_member() {
         let member = Member::alive(Identity::unknown_at(([1, 2, 3, 4], 5).into()));
         let mut room = [0_u8; 10];
-        assert!(matches!(Codec.encode_member(&member, &mut room[..]), Err(CodecError::Full)));
+        assert_matches!(Codec.encode_member(&member, &mut room[..]), Err(CodecError::Full));
     }
 }

@@ -691,6 +691,7 @@ async fn get(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::Mutex;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -917,7 +918,7 @@ mod tests {
 
         assert!(reason(target("a", closed, Check::Tcp)).await.contains("refused"));
         let late = probe(&target("a", silent_port, http("/")), None, Duration::from_millis(200)).await;
-        assert!(matches!(late, Err(ProbeError::TimedOut(text)) if text.to_string().contains("no response")));
+        assert_matches!(late, Err(ProbeError::TimedOut(text)) if text.to_string().contains("no response"));
         assert!(reason(target("a", silent_port, http("no path"))).await.contains("not valid"));
         assert_eq!(probe(&target("a", silent_port, Check::Tcp), None, limit).await, Ok(()));
     }

@@ -289,6 +289,8 @@ fn explain(address: SocketAddr, error: &io::Error) -> ListenError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn open_tcp(address: SocketAddr) -> Result<Arc<TcpListener>, ListenError> {
@@ -334,7 +336,7 @@ mod tests {
         assert!(reason(rustix::io::Errno::ADDRNOTAVAIL).to_string().contains("does not have that address"));
 
         let nothing = explain("[::]:80".parse().unwrap(), &rustix::io::Errno::AFNOSUPPORT.into());
-        assert!(matches!(nothing, ListenError::NoSuchFamily));
+        assert_matches!(nothing, ListenError::NoSuchFamily);
     }
 
     #[test]
@@ -366,7 +368,7 @@ mod tests {
             Ok(_) | Err(ListenError::NoSuchFamily) => {}
             Err(error) => panic!("{error:?}"),
         }
-        assert!(matches!(open_tcp(SocketAddr::from(([0, 0, 0, 0], port))), Err(ListenError::Taken)));
+        assert_matches!(open_tcp(SocketAddr::from(([0, 0, 0, 0], port))), Err(ListenError::Taken));
     }
 
     #[test]

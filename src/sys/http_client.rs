@@ -376,6 +376,8 @@ fn innermost<'a>(mut error: &'a (dyn std::error::Error + 'static)) -> &'a (dyn s
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
@@ -424,7 +426,7 @@ mod tests {
 
         assert_eq!(get(vec!["", MOVED, OK], 3, None).await.unwrap(), "abc");
         let closed = get(vec!["", "", OK], 3, None).await.unwrap_err();
-        assert!(matches!(&closed, ExchangeError::Connection(text) if !text.contains("secret")), "{closed}");
+        assert_matches!(&closed, ExchangeError::Connection(text) if !text.contains("secret"), "{closed}");
         assert_eq!(get(vec![OK], 2, None).await, Err(ExchangeError::TooLong(2)));
         assert_eq!(get(vec![MOVED; 11], 3, None).await, Err(ExchangeError::Redirect("more than 10 times")));
 

@@ -91,6 +91,8 @@ impl SilenceTracker {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     /// Simulates a connection that writes at second 0, and returns the second at which it counts as forgotten. The last
@@ -116,8 +118,8 @@ mod tests {
 
     #[test]
     fn silent_connection_is_forgotten_only_while_the_line_works() {
-        assert!(matches!(forgotten_at(0, 0, |second| second == 1), Some(5 | 6)));
-        assert!(matches!(forgotten_at(0, 0, |_| true), Some(5 | 6)));
+        assert_matches!(forgotten_at(0, 0, |second| second == 1), Some(5 | 6));
+        assert_matches!(forgotten_at(0, 0, |_| true), Some(5 | 6));
         assert_eq!(forgotten_at(0, 0, |second| second == 0), None, "the whole link is down");
         assert_eq!(forgotten_at(0, 3, |second| second == 1), None, "the link went down between two writes");
         assert_eq!(forgotten_at(0, 0, |second| second >= 10), Some(17), "a retransmission after an outage counts");

@@ -1,5 +1,6 @@
 //! Tests of the admin API's server and client, with real unix and TCP sockets. The reports are test data.
 
+use std::assert_matches;
 use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -833,7 +834,7 @@ async fn shutdown_does_not_wait_for_clients() {
     let mode = fs::metadata(&server.socket).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     let error = Admin::bind(std::slice::from_ref(&server.unix), None).unwrap_err();
-    assert!(matches!(error, AdminError::SocketInUse(_)), "{error}");
+    assert_matches!(error, AdminError::SocketInUse(_), "{error}");
     // Neither a silent client nor a request that still waits for its response may delay the shutdown.
     let _silent = TcpStream::connect(server.loopback).await.unwrap();
     let mut waiting = TcpStream::connect(server.loopback).await.unwrap();
@@ -847,7 +848,7 @@ async fn shutdown_does_not_wait_for_clients() {
     tokio::time::resume();
     assert!(!server.socket.exists());
     let error = Client::new(server.unix, None).status().await.unwrap_err();
-    assert!(matches!(error, ClientError::NotRunning(_)), "{error}");
+    assert_matches!(error, ClientError::NotRunning(_), "{error}");
     // Retry: a child process that another test has just forked may still hold a copy of the listener.
     eventually_async("the port is closed", async || TcpStream::connect(server.loopback).await.is_err()).await;
 }
@@ -881,7 +882,7 @@ async fn client_explains_errors() {
     let client = Client::new(address.clone(), None);
     let start = Instant::now();
     let error = client.status().await.unwrap_err();
-    assert!(matches!(error, ClientError::Timeout(..)), "{error}");
+    assert_matches!(error, ClientError::Timeout(..), "{error}");
     promise::time("the client's error for a silent server", start.elapsed(), Duration::from_secs(10));
 }
 
@@ -896,7 +897,7 @@ async fn client_refuses_an_endless_response() {
         while stream.write_all(&[b' '; 65536]).await.is_ok() {}
     });
     let error = clock::frozen(client.status()).await.unwrap_err();
-    assert!(matches!(error, ClientError::Connection(..)), "{error}");
+    assert_matches!(error, ClientError::Connection(..), "{error}");
 }
 
 #[tokio::test]

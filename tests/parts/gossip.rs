@@ -1,5 +1,6 @@
 //! Tests of cluster membership over real sockets on loopback.
 
+use std::assert_matches;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
@@ -236,7 +237,7 @@ async fn recorded_invitation_gives_nothing_away() {
     });
     let (_, welcome) = redeem(&invitation, &applicant, &addresses).await.unwrap();
     assert_eq!((welcome.cluster.as_str(), welcome.seeds.last()), ("hidden-name", Some(&seed)));
-    assert!(matches!(welcome.grant, Grant::Balancer { keys, .. } if keys == key(77)));
+    assert_matches!(welcome.grant, Grant::Balancer { keys, .. } if keys == key(77));
     let second = redeem(&invitation, &applicant, &addresses).await.unwrap_err();
     assert!(second[0].1.to_string().contains("is not from the balancer"), "{second:?}");
     let (request, response) = recorder.join().unwrap();

@@ -1,5 +1,6 @@
 //! Rate limits and passwords: the keys `rate`, `burst` and `users`.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -273,7 +274,7 @@ fn flood_of_wrong_passwords_leaves_visitors_their_response_time() {
                 while !is_over.load(SeqCst) && began.elapsed() < PATIENCE {
                     // Use a new client address for each guess, so that the proxy blocks none of them.
                     let from = format!("x-forwarded-for: 2001:db8:{:x}::1\r\n", addresses.fetch_add(1, SeqCst));
-                    assert!(matches!(get(&mut wire, "/admin", &(login("bob:guess") + &from)).status(), 401 | 503));
+                    assert_matches!(get(&mut wire, "/admin", &(login("bob:guess") + &from)).status(), 401 | 503);
                     guesses.fetch_add(1, SeqCst);
                 }
             });

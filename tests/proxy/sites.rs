@@ -1,6 +1,7 @@
 //! The keys of an application and of its rules: `canonical`, `clients`, `redirect`, `max-body`, `strip-path`, `headers`
 //! and `response-timeout`.
 
+use std::assert_matches;
 use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -342,7 +343,7 @@ fn new_rule_ends_open_connections_and_uploads_of_its_path_only() {
     upload.send("ab");
     assert_eq!(upload.response().status(), 403);
     let end = admin.rest().map_err(|error| error.kind());
-    assert!(matches!(end, Ok(_) | Err(std::io::ErrorKind::ConnectionReset)), "{end:?}");
+    assert_matches!(end, Ok(_) | Err(std::io::ErrorKind::ConnectionReset));
     chat.send("b");
     assert_eq!(chat.read_exactly(1), b"b");
 }

@@ -1,5 +1,6 @@
 //! Runs moto, a mock of the AWS APIs. It checks neither signatures nor permissions, so botocore checks the former.
 
+use std::assert_matches;
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::process::Stdio;
@@ -115,7 +116,7 @@ impl Moto {
 
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
-        assert!(matches!(response.split(' ').nth(1), Some("200" | "201")), "{line} {body}: {response}");
+        assert_matches!(response.split(' ').nth(1), Some("200" | "201"), "{line} {body}: {response}");
         response
     }
 }

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -250,7 +251,7 @@ fn wildcard_is_ordered_again_only_when_its_record_is_in_the_dns() {
             .starts_with("set the TXT record _validation-persist.shop.de to ca.example;")
     );
     assert_eq!(report.problem, None, "a wildcard may do without HTTPS");
-    assert!(matches!(report.state, CertificateState::Waiting { .. }), "{report:?}");
+    assert_matches!(report.state, CertificateState::Waiting { .. }, "{report:?}");
 
     world.manual_step = None;
     world.run(BACKOFF_MAX);
@@ -347,7 +348,7 @@ fn failure_of_the_provider_is_a_problem_and_has_its_own_backoff() {
     world.run(minutes(30));
     assert_eq!(world.orders.len(), 13, "after 2 s, 4 s and so on, then every 5 min");
     assert_eq!(problem(&world).unwrap(), "*.shop.de has no certificate: it is read-only");
-    assert!(matches!(world.report()[0].state, CertificateState::Failed { .. }));
+    assert_matches!(world.report()[0].state, CertificateState::Failed { .. });
     assert_eq!(world.remedy(), "run `scrimp reload`, or wait for the next attempt at 2024-10-04T00:33:30Z");
 
     world.provider_error = Some(error(Some(minutes(60))));
@@ -369,7 +370,7 @@ fn failure_of_the_provider_is_a_problem_and_has_its_own_backoff() {
     world.provider_error = Some(error(None));
     world.run(31 * DAY);
     assert_eq!(problem(&world).unwrap(), "the certificate of *.shop.de cannot be renewed: it is read-only");
-    assert!(matches!(world.report()[0].state, CertificateState::Overdue { .. }));
+    assert_matches!(world.report()[0].state, CertificateState::Overdue { .. });
 }
 
 #[test]

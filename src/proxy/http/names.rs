@@ -303,6 +303,8 @@ pub(crate) fn may_trail(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -313,7 +315,7 @@ mod tests {
                 if name.contains('-') && !kind.is_always_forwarded() {
                     for mark in "!#$%&'*+.^_`|~".chars() {
                         let other = name.replacen('-', &mark.to_string(), 1);
-                        assert!(matches!(field_kind(&other), FieldKind::Lookalike | FieldKind::Forwarded), "{other}");
+                        assert_matches!(field_kind(&other), FieldKind::Lookalike | FieldKind::Forwarded, "{other}");
                     }
                 }
 

@@ -280,6 +280,7 @@ impl Drop for QueueSlot {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};
 
@@ -337,7 +338,7 @@ mod tests {
         for _ in 1..WRONG_MAX {
             assert!(pin!(check(&logins, 2, "abandoned")).poll(&mut cx).is_pending());
         }
-        assert!(matches!(check(&logins, 2, "right").await, Err(LoginError::Blocked(_))));
+        assert_matches!(check(&logins, 2, "right").await, Err(LoginError::Blocked(_)));
         assert!(logins.clients.lock().is_empty());
     }
 

@@ -452,6 +452,7 @@ impl<T, E> Drop for Operation<T, E> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::future::poll_fn;
     use std::path::PathBuf;
 
@@ -514,7 +515,7 @@ mod tests {
 
         for (host, purpose) in [(1, Purpose::Request), (2, Purpose::Response)] {
             let mut file = create(&usage, "/var/tmp", host, purpose);
-            assert!(matches!(poll_fn(|cx| file.poll_append(cx, b"x")).await, Err(FileError::Full)));
+            assert_matches!(poll_fn(|cx| file.poll_append(cx, b"x")).await, Err(FileError::Full));
         }
 
         append(&mut create(&usage, "/var/tmp", 2, Purpose::Request), b"x").await;

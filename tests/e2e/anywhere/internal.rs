@@ -4,6 +4,7 @@
 mod one_machine;
 mod renewal;
 
+use std::assert_matches;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
@@ -572,7 +573,7 @@ fn old_process_learns_that_the_other_end_is_dead() {
                 dead.signal(Signal::STOP);
                 stream.set_read_timeout(Some(2 * PATIENCE)).unwrap();
                 let end = (&stream).read(&mut [0]).map_err(|error| error.kind());
-                assert!(matches!(end, Ok(0) | Err(ErrorKind::ConnectionReset)), "{}: {end:?}", dead.name);
+                assert_matches!(end, Ok(0) | Err(ErrorKind::ConnectionReset), "{}: {end:?}", dead.name);
             });
         }
     });

@@ -1,5 +1,6 @@
 //! Invitations from `scrimp invite`: what they permit, reusable invitations, and `scrimp join --renew`.
 
+use std::assert_matches;
 use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
@@ -318,7 +319,7 @@ fn backend_is_renewed_after_the_old_key_was_deleted() {
     assert!(succeed(lb, "members").contains("web: may claim shop.example"));
     renew(&backend, &cluster.path("web.key").display().to_string(), &invite(lb, "--renew web --domain *"));
     let key = scrimp_config::read_key_file(&cluster.path("web.key"));
-    assert!(matches!(key, Ok(scrimp_config::KeyFile::Backend(new)) if new.pass.permissions.domains.is_none()));
+    assert_matches!(key, Ok(scrimp_config::KeyFile::Backend(new)) if new.pass.permissions.domains.is_none());
 }
 
 #[test]

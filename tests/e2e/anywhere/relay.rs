@@ -2,6 +2,7 @@
 //!
 //! The departures of backends and the upgrades of the proxy are in `deploy`.
 
+use std::assert_matches;
 use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -303,7 +304,7 @@ fn removal_cuts_the_connections_of_nginx() {
     let mut websocket = open_websocket(listen);
     lb.expect("revoke bad", 0, &[]);
     let end = websocket.stream.read(&mut [0]).map_err(|error| error.kind());
-    assert!(matches!(end, Ok(0) | Err(io::ErrorKind::ConnectionReset)), "{end:?}");
+    assert_matches!(end, Ok(0) | Err(io::ErrorKind::ConnectionReset));
 }
 
 #[test]

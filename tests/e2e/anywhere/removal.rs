@@ -1,5 +1,6 @@
 //! `scrimp revoke` excludes a backend immediately and permanently. A new cluster key revokes the old certificates.
 
+use std::assert_matches;
 use std::fs;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -153,7 +154,7 @@ fn check_cut_by(settings: &str, between: impl FnOnce(&Node, &mut Node), expel: i
     expel(&cluster, &lb);
     for mut stream in streams {
         let end = stream.read(&mut [0]).map_err(|error| error.kind());
-        assert!(matches!(end, Ok(0) | Err(ErrorKind::ConnectionReset)), "{stream:?}: {end:?}");
+        assert_matches!(end, Ok(0) | Err(ErrorKind::ConnectionReset), "{stream:?}: {end:?}");
     }
 }
 

@@ -1,6 +1,7 @@
 //! Invalid input to the real program, from users and from the network. Each error must give its location and a fix,
 //! running nodes must not be disturbed, and no output may contain the cluster key.
 
+use std::assert_matches;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
@@ -773,7 +774,7 @@ fn random_datagrams_change_nothing() {
         let mut answer = Vec::new();
         let _ = stream.read_to_end(&mut answer);
         // The only permitted response is a TLS alert, for bytes that begin like TLS.
-        assert!(matches!(answer[..], [] | [21, _, _, 0, 2, _, _]), "the node has answered invalid bytes: {answer:?}");
+        assert_matches!(answer[..], [] | [21, _, _, 0, 2, _, _], "the node has answered invalid bytes: {answer:?}");
     }
     assert_eq!(lb.alive(), ["a", "lb"]);
     assert!(lb.log().lines().count() <= lines + 2, "{}", lb.log());

@@ -1,5 +1,6 @@
 //! Settings in generate mode: each one works, or `scrimp check` reports that it has no effect.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::fs;
 use std::sync::Arc;
@@ -185,7 +186,7 @@ fn check_names_exactly_the_balancer_settings_without_effect() {
         }
     }
     let in_proxy_mode = notes(&cluster, &format!("[lb]\ngenerate.template = \"haproxy\"\n{lines}"));
-    assert!(matches!(&in_proxy_mode[..], [note] if note.contains("lb.generate.template")), "{in_proxy_mode:#?}");
+    assert_matches!(&in_proxy_mode[..], [note] if note.contains("lb.generate.template"), "{in_proxy_mode:#?}");
 }
 
 #[test]

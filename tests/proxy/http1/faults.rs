@@ -1,6 +1,7 @@
 //! Faults of clients and backends over HTTP/1.1: connections that break or stall, and malformed, slow or unexpected
 //! messages.
 
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -190,7 +191,7 @@ fn cut_response_is_an_error_for_client() {
             // A reset can overtake earlier bytes, so the origin waits until they have arrived.
             had.open();
             let stop = client.body(&mut message).expect_err("the body is incomplete");
-            assert!(matches!(stop, Stop::Incomplete | Stop::Reset), "{framing} {part:?}: {stop:?}");
+            assert_matches!(stop, Stop::Incomplete | Stop::Reset, "{framing} {part:?}: {stop:?}");
             assert!(b"half!".starts_with(&message.body), "{message:?}");
             check_next_clients(&proxy);
         }
@@ -250,7 +251,7 @@ fn early_response_arrives_and_closes_connections() {
         assert_eq!((response.status(), response.text()), (413, "big"), "close: {close}");
         let (rest, stop) = client.reader.rest();
         assert_eq!(rest, b"", "a part of the body was taken for a request");
-        assert!(matches!(stop, Stop::End | Stop::Reset), "close: {close}: {stop:?}");
+        assert_matches!(stop, Stop::End | Stop::Reset, "close: {close}: {stop:?}");
         sending.join().unwrap();
         assert_eq!(proxy.get("/next").text(), "/next");
         let seen = origin.requests();
@@ -295,7 +296,7 @@ fn early_response_keeps_the_order() {
     body_may.open();
     match client.reader.response("GET") {
         Ok((_, response)) => assert_eq!(response.text(), "/next"),
-        Err(stop) => assert!(matches!(stop, Stop::End | Stop::Reset), "{stop:?}"),
+        Err(stop) => assert_matches!(stop, Stop::End | Stop::Reset),
     }
     assert_eq!(proxy.get("/after").text(), "/after");
     assert!(origin.requests().iter().all(|seen| ["/early", "/next", "/after"].contains(&seen.target())));
@@ -634,7 +635,7 @@ fn bytes_after_declined_upgrade_are_the_next_request() {
     client.send([upgrade, "\x01\x02nonsense\r\n\r\n"].concat());
     let outcome = client.outcome("GET", SOON);
     assert!(outcome.is_closed(), "{outcome:?}");
-    assert!(matches!(outcome.statuses().as_slice(), [200] | [200, 400]), "{outcome:?}");
+    assert_matches!(outcome.statuses().as_slice(), [200] | [200, 400], "{outcome:?}");
     assert!(
         origin.requests().iter().all(|seen| ["/up", "/second"].contains(&seen.target())),
         "no raw bytes reach the backend"
@@ -690,7 +691,7 @@ fn endless_interim_responses_give_502() {
         // Some interim responses may pass before the proxy gives up.
         match client.reader.response("GET") {
             Ok((_, last)) => assert_eq!(last.status(), 502, "{interim:?}"),
-            Err(stop) => assert!(matches!(stop, Stop::Incomplete | Stop::End | Stop::Reset), "{stop:?}"),
+            Err(stop) => assert_matches!(stop, Stop::Incomplete | Stop::End | Stop::Reset),
         }
         origin.until("the backend's connection is freed", |log| log.connections[0].is_done);
         check_next_clients(&proxy);
@@ -801,7 +802,7 @@ fn bytes_after_bodyless_response_are_dropped() {
         client.try_send(get("/mine"));
         match client.reader.response("GET") {
             Ok((_, response)) => assert_eq!(response.text(), "/mine", "{request} {answer:?}"),
-            Err(stop) => assert!(matches!(stop, Stop::End | Stop::Reset), "{request} {answer:?}: {stop:?}"),
+            Err(stop) => assert_matches!(stop, Stop::End | Stop::Reset, "{request} {answer:?}: {stop:?}"),
         }
         check_next_clients(&proxy);
     }
@@ -844,7 +845,7 @@ fn cut_long_response_is_an_error_for_client() {
         client.send(get("/rogue"));
         let (mut message, _) = client.reader.head().unwrap();
         let stop = client.body(&mut message).expect_err("the body is incomplete");
-        assert!(matches!(stop, Stop::Incomplete | Stop::Reset), "{stop:?}");
+        assert_matches!(stop, Stop::Incomplete | Stop::Reset);
         assert_eq!(differs_at(&message.body, &body[..message.body.len()]), None);
         check_next_clients(&proxy);
     }
@@ -1275,7 +1276,7 @@ fn request_loop_ends_soon() {
     });
     let start = Instant::now();
     let response = proxy.get("/");
-    assert!(matches!(response.status(), 502 | 508), "{response:?}");
+    assert_matches!(response.status(), 502 | 508, "{response:?}");
     assert!(start.elapsed() < SOON);
     assert!(proxy.counters.requests.get() <= 20, "{} rounds", proxy.counters.requests.get());
 }

@@ -1,6 +1,8 @@
 //! Fuzzes the parser of request heads. `httparse` must read accepted heads in the same way, forwarded heads must not be
 //! ambiguous (`oracle`), and ordinary requests must be accepted.
 
+use std::assert_matches;
+
 use scrimp_proxy::Limits;
 use scrimp_proxy::testing::{Body, Request, check_request};
 
@@ -14,11 +16,11 @@ pub(super) fn check(bytes: &[u8]) {
     match &verdict {
         Ok(Some(request)) => check_accepted(head, request, &limits),
         Ok(None) => assert!(!head.windows(4).any(|bytes| bytes == b"\r\n\r\n"), "no verdict on a complete head"),
-        Err(status) => assert!(matches!(status, 400 | 405 | 414 | 417 | 421 | 431 | 501 | 505), "{status}"),
+        Err(status) => assert_matches!(status, 400 | 405 | 414 | 417 | 421 | 431 | 501 | 505, "{status}"),
     }
 
     if is_ordinary(head) {
-        assert!(matches!(verdict, Ok(Some(_))), "an ordinary request is refused: {verdict:?}");
+        assert_matches!(verdict, Ok(Some(_)), "an ordinary request is refused: {verdict:?}");
     }
 }
 

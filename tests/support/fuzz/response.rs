@@ -1,6 +1,8 @@
 //! Fuzzes the parser of response heads. `httparse` must read accepted heads in the same way, and ordinary responses
 //! must be accepted.
 
+use std::assert_matches;
+
 use scrimp_proxy::testing::{Body, Response, check_response};
 
 pub(super) fn check(bytes: &[u8]) {
@@ -12,7 +14,7 @@ pub(super) fn check(bytes: &[u8]) {
     }
 
     if is_ordinary(bytes) {
-        assert!(matches!(verdict, Ok(Some(_))), "an ordinary response is refused: {verdict:?}");
+        assert_matches!(verdict, Ok(Some(_)), "an ordinary response is refused: {verdict:?}");
     }
 }
 
@@ -33,13 +35,13 @@ fn check_accepted(bytes: &[u8], response: &Response) {
     };
     let number = |length: &[u8]| std::str::from_utf8(length).unwrap().trim().parse().unwrap();
     match (values("content-length").as_slice(), values("transfer-encoding").as_slice()) {
-        ([], []) => assert!(matches!(response.body, Body::None | Body::UntilClose), "{response:?}"),
+        ([], []) => assert_matches!(response.body, Body::None | Body::UntilClose, "{response:?}"),
         ([length, same @ ..], []) => {
             assert!(same.iter().all(|other| other == length), "different lengths are accepted");
             assert!([Body::None, Body::Known(number(length))].contains(&response.body), "{response:?}");
         }
         ([], [coding]) if coding.trim_ascii().eq_ignore_ascii_case(b"chunked") => {
-            assert!(matches!(response.body, Body::None | Body::Chunked), "{response:?}");
+            assert_matches!(response.body, Body::None | Body::Chunked, "{response:?}");
         }
         other => panic!("both Content-Length and Transfer-Encoding, or an unknown coding: {other:?}"),
     }

@@ -1,5 +1,6 @@
 //! Scenarios with a single fault each. They check the time limits and numbers of changes that the rules promise.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -252,7 +253,7 @@ fn cut_gossip_changes_nothing() {
         world.pass(40_000);
 
         assert_eq!(world.provider.changes.len(), 0);
-        assert!(matches!(world.warnings((index + 1) % world.machines.len())[..], [Warning::Unverified { .. }]));
+        assert_matches!(world.warnings((index + 1) % world.machines.len())[..], [Warning::Unverified { .. }]);
     });
 }
 
@@ -291,7 +292,7 @@ fn death_in_a_pause_is_repaired_at_its_end_or_after_the_partition() {
         each(&FLOATING, &[2], |world, index| {
             world.set_links(index, false, false);
             world.pass(20_000);
-            assert!(matches!(world.warnings(index)[..], [Warning::Partition { .. }]));
+            assert_matches!(world.warnings(index)[..], [Warning::Partition { .. }]);
 
             if heals {
                 world.heal();
@@ -539,7 +540,7 @@ fn balancer_at_rest_reads_120_times_an_hour_and_writes_once_a_day() {
 
         world.pass(24 * 3_600_000);
         world.calls.retain(|(.., request)| !matches!(request, Request::List(_) | Request::Holder));
-        assert!(matches!(world.calls[..], [(.., Request::CheckDns(..) | Request::CheckFloating(_))]));
+        assert_matches!(world.calls[..], [(.., Request::CheckDns(..) | Request::CheckFloating(_))]);
     }
 }
 

@@ -1,6 +1,8 @@
 //! Tests the choice between a direct connection and the tunnel, the loopback aliases of tunnelled backends, and the
 //! domains that a backend's credential allows.
 
+use std::assert_matches;
+
 use super::*;
 use crate::tunnel::{LocalAddress, is_alias};
 
@@ -156,7 +158,7 @@ fn blocked_port_uses_the_tunnel_until_it_opens() {
     let inputs = connected(&nodes);
 
     let direct = next_with(&Pools::default(), &nodes, &inputs);
-    assert!(matches!(only(&direct).1.path, Path::Direct { fallback: Some(_) }));
+    assert_matches!(only(&direct).1.path, Path::Direct { fallback: Some(_) });
     let lease = found(&direct, "h.com", "/").unwrap().pick(client(), &[]).unwrap();
 
     let connect_failures = Arc::new(HashMap::from([(key(1), ConnectFailure::Blocked)]));

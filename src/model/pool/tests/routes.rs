@@ -1,5 +1,7 @@
 //! Routes: which application owns them, and which backends serve them.
 
+use std::assert_matches;
+
 use super::*;
 use crate::path::RequestPath;
 
@@ -249,10 +251,10 @@ fn tcp_applications_share_a_port_by_server_name() {
 
     let clash = next(&by_name, &[node(1, &apps), node(2, &[named("late", &["b.com"])])]);
     assert_eq!(refused(&clash), ["2 late: b.com on TCP port 5000 belongs to application wide"]);
-    assert!(matches!(with_any.tcp_port_routes(port(5000)), Some(PortRoutes::Tcp(routes)) if routes.is_by_name()));
+    assert_matches!(with_any.tcp_port_routes(port(5000)), Some(PortRoutes::Tcp(routes)) if routes.is_by_name());
 
     let alone = pools(&[node(1, &[stream("any", Protocol::Tcp, 5000)])]);
-    assert!(matches!(alone.tcp_port_routes(port(5000)), Some(PortRoutes::Tcp(routes)) if !routes.is_by_name()));
+    assert_matches!(alone.tcp_port_routes(port(5000)), Some(PortRoutes::Tcp(routes)) if !routes.is_by_name());
 }
 
 #[test]

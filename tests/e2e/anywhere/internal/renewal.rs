@@ -1,5 +1,6 @@
 //! The open connections of a backend during `scrimp join --renew`, and after a later `scrimp revoke`.
 
+use std::assert_matches;
 use std::io::{ErrorKind, Read as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -118,7 +119,7 @@ impl Pair {
 #[track_caller]
 fn assert_closed(mut stream: &TcpStream) {
     let read = stream.read(&mut [0]).map_err(|error| error.kind());
-    assert!(matches!(read, Ok(0) | Err(ErrorKind::ConnectionReset)), "{read:?}");
+    assert_matches!(read, Ok(0) | Err(ErrorKind::ConnectionReset));
 }
 
 #[test]

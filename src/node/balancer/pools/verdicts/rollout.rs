@@ -189,6 +189,7 @@ impl Rollout<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::Arc;
     use std::time::Instant;
 
@@ -255,11 +256,11 @@ mod tests {
         let [api, web] = [app("api", 2000), app("web", 2001)];
         let new = [(&api, AppState::Ready), (&web, AppState::Ready)];
         assert_eq!(balancer.reply(&ROLLOUT, &new, &[unreachable(&api), refused(&web, "one domain")]), Verdict::Passed);
-        assert!(matches!(balancer.reply(&ROLLOUT, &new, &[unreachable(&web)]), Verdict::CannotConnect(_)));
-        assert!(matches!(balancer.reply(&ROLLOUT, &new, &[refused(&web, "its port")]), Verdict::Refuses(_)));
+        assert_matches!(balancer.reply(&ROLLOUT, &new, &[unreachable(&web)]), Verdict::CannotConnect(_));
+        assert_matches!(balancer.reply(&ROLLOUT, &new, &[refused(&web, "its port")]), Verdict::Refuses(_));
 
         balancer.nginx_error = Some("syntax error");
-        assert!(matches!(balancer.reply(&ROLLOUT, &new, &[unreachable(&api)]), Verdict::CannotLoad(_)));
+        assert_matches!(balancer.reply(&ROLLOUT, &new, &[unreachable(&api)]), Verdict::CannotLoad(_));
     }
 
     #[test]
