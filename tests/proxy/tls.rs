@@ -9,6 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use rustls::HandshakeKind;
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use scrimp_model::app::{App, Protocol};
@@ -156,6 +157,47 @@ fn client_gets_certificate_with_supported_key() {
         let (shown, status) = request_by_openssl(proxy.address(port), "www.a.example", "www.a.example", more);
         assert_eq!((shown == site.leaf, &*status), (true, "200 OK"), "{more:?}");
     }
+}
+
+/// With any other group, a client of TLS 1.3 would need a second round trip.
+#[test]
+#[ignore = "needs openssl"]
+fn key_exchange_uses_the_first_curve_of_the_client() {
+    let authority = Authority::new();
+    let (proxy, port, _origin) = serving(&[&authority.site("a", &["a.example"])]);
+
+    for (version, groups, expected) in [
+        ("-tls1_3", "X25519:P-256:P-384", "X25519"),
+        ("-tls1_3", "P-256:P-384:X25519", "prime256v1"),
+        ("-tls1_3", "P-384:X25519", "secp384r1"),
+        ("-tls1_3", "P-521:P-384", "secp384r1"),
+        ("-tls1_2", "X25519:P-256:P-384", "X25519"),
+        ("-tls1_2", "P-384:P-256", "secp384r1"),
+    ] {
+        let mut openssl = require::command("openssl");
+        openssl.args(["s_client", version, "-groups", groups, "-connect", &proxy.address(port).to_string()]);
+        let output = String::from_utf8(openssl.stdin(Stdio::null()).output().unwrap().stdout).unwrap();
+
+        let key = output.lines().find(|line| line.contains("Temp Key"));
+        assert!(key.is_some_and(|key| key.contains(expected)), "{version} with {groups}: {key:?}");
+    }
+}
+
+#[test]
+fn backend_with_only_x25519_needs_no_second_round_trip() {
+    let authority = Authority::new();
+    let site = authority.site("a", &["a.example"]);
+    let provider = CryptoProvider { kx_groups: vec![aws_lc_rs::kx_group::X25519], ..aws_lc_rs::default_provider() };
+    let builder = rustls::ServerConfig::builder_with_provider(Arc::new(provider));
+    let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let config = Arc::new(builder.with_cert_resolver(Arc::clone(&site.server().cert_resolver)));
+    let origin = Origin::start(move |stream| drop(accept(stream, &config).read(&mut [0])));
+
+    let kind = support::nginx::block_on(async {
+        let tcp = tokio::net::TcpStream::connect(origin.address).await.unwrap();
+        scrimp_sys::tls_client::connect(tcp, "a.example").await.unwrap().get_ref().1.handshake_kind()
+    });
+    assert_eq!(kind, Some(HandshakeKind::Full));
 }
 
 #[test]

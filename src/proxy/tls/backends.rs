@@ -14,9 +14,7 @@ use scrimp_model::name::Hostname;
 use tokio::sync::OnceCell;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use tokio_rustls::rustls::crypto::{
-    CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls13_signature_with_raw_key,
-};
+use tokio_rustls::rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{
     self, AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
@@ -193,7 +191,7 @@ impl Clients {
             }
         }
 
-        let provider = Arc::new(aws_lc_rs::default_provider());
+        let provider = scrimp_sys::tls_client::provider();
         let algorithms = provider.signature_verification_algorithms;
         let verifier = Arc::new(Verifier { roots, pins, is_off: matches!(source, Source::Unverified), algorithms });
 

@@ -13,11 +13,11 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsStream;
-use tokio_rustls::rustls::crypto::CryptoProvider;
-use tokio_rustls::rustls::crypto::aws_lc_rs::{self, cipher_suite};
+use tokio_rustls::rustls::crypto::aws_lc_rs::{self, cipher_suite, kx_group};
+use tokio_rustls::rustls::crypto::{CryptoProvider, SupportedKxGroup};
 use tokio_rustls::rustls::server::{Accepted, Acceptor, ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
-use tokio_rustls::rustls::{self, HandshakeKind, ServerConfig, SupportedCipherSuite};
+use tokio_rustls::rustls::{self, HandshakeKind, NamedGroup, ServerConfig, SupportedCipherSuite};
 use tokio_rustls::server::StartHandshake;
 
 use crate::io::stream::{ALPN_HTTP2, Stream};
@@ -64,6 +64,13 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of bytes that the proxy discards from a client whose handshake it has rejected.
 const LINGER_BYTES_MAX: usize = 64 * 1024;
 
+/// The key exchange groups for most clients. P-384 is left out, because rustls would prefer it to the group of the
+/// client's key share. That would cost a round trip for a `HelloRetryRequest`, and several times the CPU time.
+const GROUPS: &[&dyn SupportedKxGroup] = &[kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1];
+
+/// The key exchange groups for clients that prefer P-384, or have no other group.
+const GROUPS_WITH_P384: &[&dyn SupportedKxGroup] = &[kx_group::X25519MLKEM768, kx_group::SECP384R1];
+
 /// The fatal alert `decode_error` (RFC 8446, 6.2), in a record of TLS 1.2.
 const DECODE_ERROR: [u8; 7] = [21, 3, 3, 0, 2, 2, 50];
 
@@ -71,6 +78,8 @@ const DECODE_ERROR: [u8; 7] = [21, 3, 3, 0, 2, 2, 50];
 #[derive(Debug)]
 pub(crate) struct Server {
     config: Arc<ServerConfig>,
+    /// The same configuration with [`GROUPS_WITH_P384`].
+    p384_config: Arc<ServerConfig>,
     certificates: Arc<Certificates>,
     /// The certificates from files and from ACME, from which `certificates` is built.
     sources: Mutex<Sources>,
@@ -104,10 +113,14 @@ impl Server {
     pub(super) fn new(files: Files) -> Result<Self, TlsError> {
         let sources = Sources { files, acme: Acme::default() };
         let certificates = Arc::new(Certificates(ArcSwap::from_pointee(sources.table())));
-        let config = config(Arc::clone(&certificates)).map_err(|error| TlsError(vec![error.to_string().into()]))?;
+        let config_with = |groups| {
+            let config = config(Arc::clone(&certificates), groups);
+            config.map(Arc::new).map_err(|error| TlsError(vec![error.to_string().into()]))
+        };
 
         Ok(Self {
-            config: Arc::new(config),
+            config: config_with(GROUPS)?,
+            p384_config: config_with(GROUPS_WITH_P384)?,
             certificates,
             sources: Mutex::new(sources),
             handshakes: Handshakes::default(),
@@ -192,9 +205,11 @@ impl Server {
         }
     }
 
-    /// Returns the configuration for a client. Only two kinds of clients need a special one: those without SNI, which
-    /// get the certificate for this balancer's address, and CAs that validate a TLS-ALPN-01 challenge.
+    /// Returns the configuration for a client. Two kinds of clients need a special certificate: those without SNI, which
+    /// get the one for this balancer's address, and CAs that validate a TLS-ALPN-01 challenge.
     fn config_for(&self, hello: &ClientHello<'_>, client: &TcpStream) -> Arc<ServerConfig> {
+        let usual = if prefers_p384(hello) { &self.p384_config } else { &self.config };
+
         let table = self.table();
         let special = match hello.server_name().map(host_of) {
             None => {
@@ -207,9 +222,9 @@ impl Server {
             }
             Some(_) => None,
         };
-        let Some((key, protocols)) = special else { return Arc::clone(&self.config) };
+        let Some((key, protocols)) = special else { return Arc::clone(usual) };
 
-        let mut config = ServerConfig::clone(&self.config);
+        let mut config = ServerConfig::clone(usual);
         config.cert_resolver = Arc::new(SingleCertAndKey::from(key));
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         Arc::new(config)
@@ -266,8 +281,19 @@ impl Server {
     }
 }
 
-fn config(certificates: Arc<Certificates>) -> Result<ServerConfig, rustls::Error> {
-    let provider = CryptoProvider { cipher_suites: SUITES.to_vec(), ..aws_lc_rs::default_provider() };
+/// Whether P-384 is the first of the client's key exchange groups, among the elliptic curves that this server has.
+fn prefers_p384(hello: &ClientHello<'_>) -> bool {
+    let curves = [NamedGroup::X25519, NamedGroup::secp256r1, NamedGroup::secp384r1];
+    let first_curve = hello.named_groups().unwrap_or_default().iter().find(|group| curves.contains(group));
+    first_curve == Some(&NamedGroup::secp384r1)
+}
+
+fn config(
+    certificates: Arc<Certificates>,
+    groups: &[&'static dyn SupportedKxGroup],
+) -> Result<ServerConfig, rustls::Error> {
+    let provider =
+        CryptoProvider { cipher_suites: SUITES.to_vec(), kx_groups: groups.to_vec(), ..aws_lc_rs::default_provider() };
     let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
         .with_no_client_auth()
