@@ -221,7 +221,7 @@ impl Client {
         if method == Method::POST
             && let Some(token) = &self.token
         {
-            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+            request = request.header(AUTHORIZATION, format!("Bearer {token}").into_bytes());
         }
 
         request.method(method).body(Full::default())

@@ -130,6 +130,7 @@ fn check_paths(at: SocketAddr) {
         ("site", "/about/", "404"),
         ("site", "/v1.2", "v1.2.html"),
         ("site", "/docs", "301"),
+        ("site", "/docs?q=é", "301"),
         ("site", "/docs/", "docs/index.html"),
         ("site", "/bare/a%20b.txt", "bare/a b.txt"),
         ("site", "/bare/", "404"),

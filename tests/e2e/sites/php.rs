@@ -168,7 +168,7 @@ fn each_path_gets_the_file_of_the_reference() {
         ("index.php", "/ /index.php /post/1 /up/ /missing.php /a.jpg/x.php /dir.php /out/ /wiki/.NET /api/a%2Fb"),
         ("admin/index.php", "/admin/ //admin//index.ph%70"),
         ("200", "/a.jpg /docs/ /.well-known/a.jpg /out/a.jpg"),
-        ("301", "/admin /docs"),
+        ("301", "/admin /admin?q=é /docs"),
         (
             "404",
             "/index.php/admin /index.phpadmin /page.php/ /up/a.php /up/a.php/x /.env /a%2Fb /a%00 /pipe /loop /link.php /git/config",
