@@ -6,12 +6,14 @@ use aws_config::default_provider::credentials::DefaultCredentialsChain;
 use aws_config::provider_config::ProviderConfig;
 use aws_config::{BehaviorVersion, Region};
 use aws_credential_types::Credentials;
+use aws_credential_types::provider::SharedCredentialsProvider;
 use aws_sigv4::http_request::{SignableBody, SignableRequest, SigningParams, SigningSettings, sign};
 use aws_sigv4::sign::v4;
 use aws_smithy_http_client::tls::Provider;
 use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use bytes::Bytes;
 use http::Request;
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
@@ -25,26 +27,36 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Signs requests with the default credential chain of AWS: environment, AWS profile, container role, instance role.
 #[derive(Debug, Default)]
 pub(crate) struct Signer {
-    chain: OnceCell<DefaultCredentialsChain>,
+    chain: OnceCell<SharedCredentialsProvider>,
+    /// The result of the last successful lookup.
+    last: Mutex<Option<Credentials>>,
 }
 
 impl Signer {
     /// Returns the current credentials. Call this for each request, because the credentials of a role expire.
     ///
+    /// If the lookup fails or takes 3 s, returns the last credentials. Those of an instance role stay valid for hours,
+    /// so an outage of the instance metadata service need not stop a failover.
+    ///
     /// # Errors
-    /// If no credentials are found within 3 s.
+    /// If no lookup has ever found credentials.
     pub(crate) async fn credentials(&self, region: &str) -> Result<Credentials, ProviderError> {
         use aws_credential_types::provider::ProvideCredentials as _;
 
-        let build = || {
+        let build = || async {
             let http = aws_smithy_http_client::Builder::new().tls_provider(tls()).build_https();
             let settings = ProviderConfig::without_region().with_http_client(http);
-            DefaultCredentialsChain::builder().configure(settings).region(Region::new(region.to_owned())).build()
+            let builder = DefaultCredentialsChain::builder().configure(settings).region(Region::new(region.to_owned()));
+            SharedCredentialsProvider::new(builder.build().await)
         };
         let lookup = async { self.chain.get_or_init(build).await.provide_credentials().await };
 
         // The SDK's errors are not shown, because they may quote a file with credentials.
-        timeout(LOOKUP_TIMEOUT, lookup).await.ok().and_then(Result::ok).ok_or_else(|| {
+        if let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup).await {
+            *self.last.lock() = Some(found);
+        }
+
+        self.last.lock().clone().ok_or_else(|| {
             ProviderError::new(ErrorKind::Refused, "this machine has no credentials for AWS")
                 .with_remedy("give the instance an IAM role, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
         })
@@ -120,6 +132,9 @@ fn add_signature(
 
 #[cfg(test)]
 mod tests {
+    use aws_credential_types::credential_fn::provide_credentials_fn;
+    use aws_credential_types::provider::error::CredentialsError;
+
     use super::*;
 
     fn signed(key: &str) -> Option<Request<Bytes>> {
@@ -141,6 +156,21 @@ mod tests {
              SignedHeaders=content-type;host;x-amz-date, \
              Signature=ff11897932ad3f4e8b18135d722051e5ac45fc38421b1da7b9d196a0fe09473a"
         );
+    }
+
+    #[tokio::test]
+    async fn failed_lookup_returns_the_last_credentials() {
+        let keys = Mutex::new([None, Some("first"), None, Some("second")].into_iter());
+        let chain = provide_credentials_fn(move || {
+            let found = keys.lock().next().unwrap().map(|key| Credentials::new(key, "secret", None, None, "test"));
+            std::future::ready(found.ok_or_else(|| CredentialsError::provider_error("the service is down")))
+        });
+        let signer = Signer { chain: SharedCredentialsProvider::new(chain).into(), ..Signer::default() };
+
+        for expected in [None, Some("first"), Some("first"), Some("second")] {
+            let credentials = signer.credentials("us-east-1").await.ok();
+            assert_eq!(credentials.as_ref().map(Credentials::access_key_id), expected);
+        }
     }
 
     #[test]
