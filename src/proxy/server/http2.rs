@@ -25,7 +25,7 @@ use crate::forward::client::Client;
 use crate::forward::http2::field_bytes;
 use crate::http2::frames::FRAME_BYTES_MAX;
 use crate::http2::receive_window::STREAM_BYTES_MIN;
-use crate::http2::wire::{SMALL_FRAMES_BUDGET, Wire};
+use crate::http2::wire::{RESET_STREAMS_MAX, SMALL_FRAMES_BUDGET, Wire};
 use crate::io::alarm::Alarm;
 use crate::io::notify::Notified;
 use crate::io::stream::{Stream, reset_on_close};
@@ -95,6 +95,7 @@ fn builder(config: &Config) -> Builder {
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(u32::try_from(config.limits.header_bytes).unwrap_or(u32::MAX))
         .max_send_buffer_size(SEND_BUFFER_BYTES)
+        .max_concurrent_reset_streams(RESET_STREAMS_MAX)
         .max_pending_accept_reset_streams(EARLY_RESETS_MAX)
         .max_local_error_reset_streams(Some(LOCAL_RESETS_MAX));
     builder

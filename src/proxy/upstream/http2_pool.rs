@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 use crate::http2::frames::FRAME_BYTES_MAX;
 use crate::http2::receive_window::{ReceiveWindow, STREAM_BYTES_MIN};
-use crate::http2::wire::{SMALL_FRAMES_BUDGET, Wire};
+use crate::http2::wire::{RESET_STREAMS_MAX, SMALL_FRAMES_BUDGET, Wire};
 use crate::limit::fair_queue::{Payer, Work};
 use crate::limit::memory::{Account, Charge};
 use crate::limit::scheduler::{self, Turns};
@@ -294,6 +294,7 @@ async fn open(upstream: Upstream, backend: &Backend, account: &Rc<Account>) -> O
         .data_frame_budget(SMALL_FRAMES_BUDGET)
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_send_buffer_size(SEND_BUFFER_BYTES)
+        .max_concurrent_reset_streams(RESET_STREAMS_MAX)
         .handshake::<_, Bytes>(wire.clone())
         .await
         .ok()?;
