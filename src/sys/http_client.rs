@@ -125,8 +125,7 @@ impl Client {
                 .user_agent("scrimp")
                 // Turn HTTP/2 and decompression off explicitly, in case a dependency enables them in reqwest.
                 .http1_only()
-                .no_gzip()
-                .no_deflate()
+                .no_decompression()
                 .redirect(Policy::none())
                 .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX);
 

@@ -188,8 +188,7 @@ impl Value for RuleList<'_> {
 
 /// Decodes a value. Returns `None` if it is malformed or followed by further bytes.
 fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
-    rest.is_empty().then_some(value)
+    postcard::from_bytes_exact(bytes).ok()
 }
 
 fn is_ascending(fields: &[RawField]) -> bool {
