@@ -221,6 +221,7 @@ impl Client {
         if method == Method::POST
             && let Some(token) = &self.token
         {
+            // Pass bytes, because a `HeaderValue` from a string must be ASCII, and a token need not be.
             request = request.header(AUTHORIZATION, format!("Bearer {token}").into_bytes());
         }
 

@@ -84,6 +84,7 @@ impl RegistryClient {
         let scheme = if self.registry.has_tls() { "https" } else { "http" };
         let mut request = Request::builder().method(method).uri(format!("{scheme}://{host}:{port}{path}"));
         for (name, value) in headers {
+            // Pass bytes, because a `HeaderValue` from a string must be ASCII, and a token need not be.
             request = request.header(*name, value.as_bytes());
         }
         let request = request.body(Bytes::from(body)).map_err(|error| format!("the request is not valid: {error}"))?;

@@ -61,7 +61,7 @@ async fn select(site: &Site, etags: &Arc<EtagCache>, request: Request<()>) -> io
         Err(LookupError::Directory(path)) => {
             let location = request.uri().query().map_or_else(|| path.clone(), |query| format!("{path}?{query}"));
             let mut response = empty(StatusCode::MOVED_PERMANENTLY);
-            // Convert bytes, because a `HeaderValue` from a string must be ASCII, and clients send targets with raw UTF-8.
+            // Convert bytes, because a `HeaderValue` from a string must be ASCII, and a target may have raw UTF-8.
             response.headers_mut().insert(LOCATION, location.into_bytes().try_into().map_err(io::Error::other)?);
             return Ok(response);
         }

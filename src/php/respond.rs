@@ -165,7 +165,7 @@ fn add_slash(request: &Request<Incoming>) -> io::Result<Response<Body>> {
 
     let query = request.uri().query().map_or_default(|query| format!("?{query}"));
     let location = scrimp_files::with_slash(request.uri().path()) + &query;
-    // Convert bytes, because a `HeaderValue` from a string must be ASCII, and clients send targets with raw UTF-8.
+    // Convert bytes, because a `HeaderValue` from a string must be ASCII, and a target may have raw UTF-8.
     response.headers_mut().insert(LOCATION, location.into_bytes().try_into().map_err(io::Error::other)?);
     Ok(response)
 }

@@ -35,8 +35,9 @@ pub(crate) struct Signer {
 impl Signer {
     /// Returns the current credentials. Call this for each request, because the credentials of a role expire.
     ///
-    /// If the lookup fails or takes 3 s, returns the last credentials. Those of an instance role stay valid for hours,
-    /// so an outage of the instance metadata service need not stop a failover.
+    /// If the lookup fails or takes 3 s, returns the last credentials, so that an outage of the instance metadata
+    /// service does not stop a failover. It returns expired ones too, because AWS extends their life during such an
+    /// outage.
     ///
     /// # Errors
     /// If no lookup has ever found credentials.

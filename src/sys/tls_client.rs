@@ -18,8 +18,8 @@ use tokio_rustls::rustls::{
 
 /// Returns the cryptography for TLS clients.
 ///
-/// A client sends key shares for its first two groups. The default of rustls has P-384 second, which takes several
-/// times the CPU time of X25519, and costs a round trip with a server that wants X25519.
+/// rustls sends key shares for its first post-quantum group and its first elliptic curve. By default that curve is
+/// P-384, which takes several times the CPU time of X25519, and costs a round trip with a server that wants X25519.
 #[must_use]
 pub fn provider() -> Arc<CryptoProvider> {
     let kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];

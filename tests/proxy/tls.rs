@@ -159,7 +159,7 @@ fn client_gets_certificate_with_supported_key() {
     }
 }
 
-/// With any other group, a client of TLS 1.3 would need a second round trip.
+/// OpenSSL sends a key share only for its first curve. In TLS 1.3, another choice would cost a second round trip.
 #[test]
 #[ignore = "needs openssl"]
 fn key_exchange_uses_the_first_curve_of_the_client() {

@@ -26,8 +26,8 @@ const TURN_BYTES: usize = 16 * 1024;
 /// them. The budget covers twice that input in the smallest frames, which have 10 bytes with their header.
 pub(crate) const SMALL_FRAMES_BUDGET: usize = 2 * 256 * (TURN_BYTES / 10);
 
-/// Maximum number of streams that `h2` remembers after the proxy has reset them, to ignore their late frames. The memory
-/// budget does not count them, and the default of `h2` would allow megabytes for a connection to a backend.
+/// Maximum number of streams that `h2` remembers after the proxy has reset them, to ignore their late frames. The
+/// memory budget does not count them, and the default of `h2` would allow megabytes for a connection to a backend.
 pub(crate) const RESET_STREAMS_MAX: usize = 50;
 
 /// A connection that is handed to `h2`. Clones refer to the same connection, so the proxy can still observe its state

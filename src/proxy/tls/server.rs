@@ -66,10 +66,11 @@ const LINGER_BYTES_MAX: usize = 64 * 1024;
 
 /// The key exchange groups for most clients. P-384 is left out, because rustls would prefer it to the group of the
 /// client's key share. That would cost a round trip for a `HelloRetryRequest`, and several times the CPU time.
+/// rustls also prefers ML-KEM to the client's key share, but there the round trip buys post-quantum security.
 const GROUPS: &[&dyn SupportedKxGroup] = &[kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1];
 
 /// The key exchange groups for clients that prefer P-384, or have no other group.
-const GROUPS_WITH_P384: &[&dyn SupportedKxGroup] = &[kx_group::X25519MLKEM768, kx_group::SECP384R1];
+const P384_GROUPS: &[&dyn SupportedKxGroup] = &[kx_group::X25519MLKEM768, kx_group::SECP384R1];
 
 /// The fatal alert `decode_error` (RFC 8446, 6.2), in a record of TLS 1.2.
 const DECODE_ERROR: [u8; 7] = [21, 3, 3, 0, 2, 2, 50];
@@ -78,7 +79,7 @@ const DECODE_ERROR: [u8; 7] = [21, 3, 3, 0, 2, 2, 50];
 #[derive(Debug)]
 pub(crate) struct Server {
     config: Arc<ServerConfig>,
-    /// The same configuration with [`GROUPS_WITH_P384`].
+    /// The configuration with [`P384_GROUPS`]. It has its own key for session tickets.
     p384_config: Arc<ServerConfig>,
     certificates: Arc<Certificates>,
     /// The certificates from files and from ACME, from which `certificates` is built.
@@ -120,7 +121,7 @@ impl Server {
 
         Ok(Self {
             config: config_with(GROUPS)?,
-            p384_config: config_with(GROUPS_WITH_P384)?,
+            p384_config: config_with(P384_GROUPS)?,
             certificates,
             sources: Mutex::new(sources),
             handshakes: Handshakes::default(),
@@ -205,8 +206,9 @@ impl Server {
         }
     }
 
-    /// Returns the configuration for a client. Two kinds of clients need a special certificate: those without SNI, which
-    /// get the one for this balancer's address, and CAs that validate a TLS-ALPN-01 challenge.
+    /// Returns the configuration with the key exchange groups for a client. Two kinds of clients also need a special
+    /// certificate: those without SNI, which get the one for this balancer's address, and CAs that validate a
+    /// TLS-ALPN-01 challenge.
     fn config_for(&self, hello: &ClientHello<'_>, client: &TcpStream) -> Arc<ServerConfig> {
         let usual = if prefers_p384(hello) { &self.p384_config } else { &self.config };
 

@@ -268,7 +268,7 @@ impl Clients {
     }
 }
 
-/// Returns a connector for HTTP/2 that trusts only pebble. Each balancer has its own, with its own TLS sessions.
+/// Returns a connector for HTTP/2 that trusts only pebble.
 fn connector(world: &World) -> TlsConnector {
     let (file, mut roots) = (world.lab.inside(services::HOST, || world.services.pebble.root()), RootCertStore::empty());
     roots.add(CertificateDer::from_pem_file(file).unwrap()).unwrap();
