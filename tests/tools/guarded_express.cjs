@@ -6,8 +6,8 @@ app.use((request, _, next) => {
   request.method = (request.get("X-HTTP-Method-Override") ?? request.query._method ?? request.method).toString().toUpperCase();
   next();
 });
-app.options("/api/*", (_, response) => response.send("public"));
+app.options("/api/{*rest}", (_, response) => response.send("public"));
 app.all("/admin/pub", (_, response) => response.send("public"));
-app.all(["/admin", "/admin/*", "/metrics", "/api/*", "/:name.sql"], (_, response) => response.send("secret"));
+app.all(["/admin", "/admin/{*rest}", "/metrics", "/api/{*rest}", "/:name.sql"], (_, response) => response.send("secret"));
 app.use((_, response) => response.send("public"));
 app.listen(process.argv[2], "127.0.0.1");

@@ -260,7 +260,7 @@ fn sslyze_confirms_mozilla_intermediate_profile() {
     let output = Command::new("timeout")
         .arg(CHECKER_SECONDS)
         .arg(python)
-        .args(["-m", "sslyze", "--mozilla_config=intermediate", "--certinfo_ca_file"])
+        .args(["-m", "sslyze", "--tls_config=intermediate", "--certinfo_ca_file"])
         .arg(authority.file())
         // sslyze takes a name with an address in braces, and then needs no DNS.
         .arg(format!("{name}:{}{{{}}}", address.port(), address.ip()))
