@@ -24,6 +24,11 @@ view = json.load(sys.stdin)
 shop = next(app for app in view["apps"] if app["name"] == "shop")
 assert [(one["node"], one["via"]) for one in shop["backends"]] == [("web-1", "tunnel")], shop
 assert [one["state"] for one in view["workers"][0]["nodes"]] == ["running"], view["workers"]'"#;
+/// Waits until a node has declared all other members down.
+const IS_ALONE: &str = r#"is_alone() { scrimp members --json | tee /tmp/said | python3 -c 'import json, sys
+members = json.load(sys.stdin)["members"]
+sys.exit(sum(one["state"] in ("alive", "suspect") for one in members) != 1)'; }
+wait_for is_alone"#;
 /// Checks that the service runs the installed program.
 const IS_INSTALLED: &str = r#"systemctl show -P MainPID scrimp-lb scrimp-backend | grep '[1-9]' | while read -r pid; do [ "/proc/$pid/exe" -ef /usr/bin/scrimp ]; done"#;
 
@@ -66,7 +71,11 @@ fn two_versions_share_a_cluster() {
         lab.copy(machine, &lab.release(), "/root/old");
         lab.copy(machine, &new, "/root/new");
     }
+
+    // A backend that still counts on its balancers refuses an upgrade whose new process cannot reach them.
     lab.run(LB, &format!("scrimp revoke {REVOKED}"));
+    run(&lab, REVOKED, IS_ALONE);
+
     run(&lab, "laptop", &format!("{VISIT}; wait_for visit; repeat visit"));
     let serials = run(&lab, "laptop", SERIALS);
     let programs = || lab.run(WEB, "pgrep -o gunicorn; pgrep -u shop -of jobs.sh");
