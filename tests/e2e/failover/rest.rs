@@ -46,7 +46,7 @@ fn balancer_at_rest_reads_little_and_needs_little_memory() {
         let (way, more) = (&site.way, mean(site, Node::anonymous_kib) - mean(plain, Node::anonymous_kib));
         promise::at_most(&format!("more data with {way:?}"), more, 1e6 / 1024.0, "KiB");
         // The limit is above the 24 MB of other idle nodes: a provider's client maps more code, and the balancer
-        // measures 27.8 to 29 MB.
+        // measures 27 to 29 MB.
         promise::at_most(&format!("all memory with {way:?}"), mean(site, Node::resident_kib), 30e6 / 1024.0, "KiB");
     }
 }
