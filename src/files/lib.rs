@@ -15,6 +15,6 @@ mod site;
 
 pub use etag::EtagCache;
 pub use once_log::OnceLog;
-pub use respond::send;
+pub use respond::{location, send};
 pub use server::{Server, listen, serve};
 pub use site::{FileRequest, LookupError, OpenedFile, Site, is_hidden, with_slash};

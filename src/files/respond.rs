@@ -53,16 +53,24 @@ pub(crate) async fn respond(site: &Site, etags: &Arc<EtagCache>, request: Reques
     Ok(response)
 }
 
+/// Returns the `Location` header that redirects a request to `path`, and keeps the query of its `target`.
+///
+/// # Errors
+/// If `path` has a control character.
+pub fn location(path: &str, target: &Uri) -> io::Result<HeaderValue> {
+    let query = target.query().map_or_default(|query| format!("?{query}"));
+    // Convert bytes, because a `HeaderValue` from a string must be ASCII, and a target may have raw UTF-8.
+    HeaderValue::from_bytes(format!("{path}{query}").as_bytes()).map_err(io::Error::other)
+}
+
 /// Returns the file, the redirect or the 404 for a GET or HEAD.
 async fn select(site: &Site, etags: &Arc<EtagCache>, request: Request<()>) -> io::Result<Response<Body>> {
     let found = match site.find(file_request(&request)) {
         Ok(found) => found,
         Err(LookupError::Absent | LookupError::Refused) => return Ok(not_found(site, &request).await),
         Err(LookupError::Directory(path)) => {
-            let location = request.uri().query().map_or_else(|| path.clone(), |query| format!("{path}?{query}"));
             let mut response = empty(StatusCode::MOVED_PERMANENTLY);
-            // Convert bytes, because a `HeaderValue` from a string must be ASCII, and a target may have raw UTF-8.
-            response.headers_mut().insert(LOCATION, location.into_bytes().try_into().map_err(io::Error::other)?);
+            response.headers_mut().insert(LOCATION, location(&path, request.uri())?);
             return Ok(response);
         }
         Err(LookupError::Private(error)) => {

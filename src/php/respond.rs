@@ -163,10 +163,8 @@ fn add_slash(request: &Request<Incoming>) -> io::Result<Response<Body>> {
     let is_reading = matches!(*request.method(), Method::GET | Method::HEAD);
     let mut response = empty(if is_reading { StatusCode::MOVED_PERMANENTLY } else { StatusCode::PERMANENT_REDIRECT });
 
-    let query = request.uri().query().map_or_default(|query| format!("?{query}"));
-    let location = scrimp_files::with_slash(request.uri().path()) + &query;
-    // Convert bytes, because a `HeaderValue` from a string must be ASCII, and a target may have raw UTF-8.
-    response.headers_mut().insert(LOCATION, location.into_bytes().try_into().map_err(io::Error::other)?);
+    let path = scrimp_files::with_slash(request.uri().path());
+    response.headers_mut().insert(LOCATION, scrimp_files::location(&path, request.uri())?);
     Ok(response)
 }
 
