@@ -52,11 +52,11 @@ impl Signer {
         };
         let lookup = async { self.chain.get_or_init(build).await.provide_credentials().await };
 
-        // The SDK's errors are not shown, because they may quote a file with credentials.
         if let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup).await {
             *self.last.lock() = Some(found);
         }
 
+        // The SDK's errors are not shown, because they may quote a file with credentials.
         self.last.lock().clone().ok_or_else(|| {
             ProviderError::new(ErrorKind::Refused, "this machine has no credentials for AWS")
                 .with_remedy("give the instance an IAM role, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")

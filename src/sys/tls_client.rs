@@ -16,7 +16,7 @@ use tokio_rustls::rustls::{
     ClientConfig, DigitallySignedStruct, Error, InconsistentKeys, RootCertStore, SignatureScheme,
 };
 
-/// Returns the cryptography for TLS clients.
+/// Returns the crypto provider for TLS clients.
 ///
 /// rustls sends key shares for its first post-quantum group and its first elliptic curve. By default that curve is
 /// P-384, which takes several times the CPU time of X25519, and costs a round trip with a server that wants X25519.

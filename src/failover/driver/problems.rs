@@ -51,27 +51,32 @@ fn describe(warning: &Warning, all: &[Warning], settings: &Settings) -> (Kind, P
         Warning::Failed { target, error, .. } => {
             (PROVIDER, failure(impact(target), provider_name(target, settings), error, first_retry(error, all)))
         }
+
         Warning::Slow { target } => {
             let name = provider_name(target, settings);
             let problem = Problem::new(&name, format!("{}: the provider {name} does not respond", impact(target)));
             (PROVIDER, problem.with_remedy("check the provider's state and this machine's network"))
         }
+
         Warning::ForeignRecord { name, address } => {
             let message = format!("{name} has a record for {address}, where no web server responds");
             let fix = "remove it by hand, because scrimp changes only its own records";
             (DEAD_RECORD, Problem::new(format!("{address} of {name}"), message).with_remedy(fix))
         }
+
         Warning::LastRecord { name, address } => {
             let message = format!("the last A record of {name} leads to {address}, where no balancer is ready");
             let fix = "add an IPv4 address to lb.public-addresses of a balancer, or remove the record by hand";
             (DEAD_RECORD, Problem::new(format!("{address} of {name}"), message).with_remedy(fix))
         }
+
         Warning::Unverified { target, address, name } => {
             let message =
                 format!("{target} leads to {address}, which responds as the ready balancer {name} but is not a member");
             let fix = "repair the gossip between the balancers, or remove the record or move the floating IP by hand";
             (UNVERIFIED, Problem::new(format!("{address} of {target}"), message).with_remedy(fix))
         }
+
         Warning::ForeignServer { address, holder } => {
             let at = holder.address.map_or_default(|own| format!(" at {own}"));
             let message = format!(
@@ -82,6 +87,7 @@ fn describe(warning: &Warning, all: &[Warning], settings: &Settings) -> (Kind, P
             let fix = "stop its web server or assign the address to a balancer, or correct lb.floating-ip.address";
             (FOREIGN_SERVER, Problem::new(address, message).with_remedy(fix))
         }
+
         Warning::Partition { target, other, pause } => {
             let message = format!(
                 "balancer {other} is silent here but still changes {target}, so it is not replaced for {} s",

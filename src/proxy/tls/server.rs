@@ -67,10 +67,11 @@ const LINGER_BYTES_MAX: usize = 64 * 1024;
 /// The key exchange groups for most clients. P-384 is left out, because rustls would prefer it to the group of the
 /// client's key share. That would cost a round trip for a `HelloRetryRequest`, and several times the CPU time.
 /// rustls also prefers ML-KEM to the client's key share, but there the round trip buys post-quantum security.
-const GROUPS: &[&dyn SupportedKxGroup] = &[kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1];
+const KEY_EXCHANGE_GROUPS: &[&dyn SupportedKxGroup] =
+    &[kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1];
 
 /// The key exchange groups for clients that prefer P-384, or have no other group.
-const P384_GROUPS: &[&dyn SupportedKxGroup] = &[kx_group::X25519MLKEM768, kx_group::SECP384R1];
+const P384_KEY_EXCHANGE_GROUPS: &[&dyn SupportedKxGroup] = &[kx_group::X25519MLKEM768, kx_group::SECP384R1];
 
 /// The fatal alert `decode_error` (RFC 8446, 6.2), in a record of TLS 1.2.
 const DECODE_ERROR: [u8; 7] = [21, 3, 3, 0, 2, 2, 50];
@@ -79,7 +80,7 @@ const DECODE_ERROR: [u8; 7] = [21, 3, 3, 0, 2, 2, 50];
 #[derive(Debug)]
 pub(crate) struct Server {
     config: Arc<ServerConfig>,
-    /// The configuration with [`P384_GROUPS`]. It has its own key for session tickets.
+    /// The configuration with [`P384_KEY_EXCHANGE_GROUPS`]. It has its own key for session tickets.
     p384_config: Arc<ServerConfig>,
     certificates: Arc<Certificates>,
     /// The certificates from files and from ACME, from which `certificates` is built.
@@ -120,8 +121,8 @@ impl Server {
         };
 
         Ok(Self {
-            config: config_with(GROUPS)?,
-            p384_config: config_with(P384_GROUPS)?,
+            config: config_with(KEY_EXCHANGE_GROUPS)?,
+            p384_config: config_with(P384_KEY_EXCHANGE_GROUPS)?,
             certificates,
             sources: Mutex::new(sources),
             handshakes: Handshakes::default(),
@@ -210,7 +211,7 @@ impl Server {
     /// certificate: those without SNI, which get the one for this balancer's address, and CAs that validate a
     /// TLS-ALPN-01 challenge.
     fn config_for(&self, hello: &ClientHello<'_>, client: &TcpStream) -> Arc<ServerConfig> {
-        let usual = if prefers_p384(hello) { &self.p384_config } else { &self.config };
+        let base = if prefers_p384(hello) { &self.p384_config } else { &self.config };
 
         let table = self.table();
         let special = match hello.server_name().map(host_of) {
@@ -224,9 +225,9 @@ impl Server {
             }
             Some(_) => None,
         };
-        let Some((key, protocols)) = special else { return Arc::clone(usual) };
+        let Some((key, protocols)) = special else { return Arc::clone(base) };
 
-        let mut config = ServerConfig::clone(usual);
+        let mut config = ServerConfig::clone(base);
         config.cert_resolver = Arc::new(SingleCertAndKey::from(key));
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         Arc::new(config)
