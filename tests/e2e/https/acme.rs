@@ -809,7 +809,7 @@ fn certificates_take_little_memory() {
     println!("{count} names at one balancer after {:.2?}", start.elapsed());
     eventually("the certificates are stored", || cluster.path("clusters/default/certificates/lb.json").exists());
     // Compare balancers that have just started: one reads all certificates, and the other one gets none by itself.
-    let data = ["off", "on"].map(|mode| {
+    let [(data_without, resident_without), (data, resident)] = ["off", "on"].map(|mode| {
         lb.end();
         lb = cluster.balancer("lb", &settings.replace("\"on\"", &format!("{mode:?}")));
         lb.wait_ready();
@@ -819,11 +819,15 @@ fn certificates_take_little_memory() {
         }
         // Wait for the threads that have resolved names: they exit after 10 s.
         thread::sleep(Duration::from_secs(short_or_full(0, 15)));
-        // Leave out the pages of the binary. ACME maps about 4 MB of them, however many certificates there are.
-        lb.anonymous_kib()
+        (lb.anonymous_kib(), lb.resident_kib())
     });
-    let more = data[1].abs_diff(data[0]) as f64;
-    promise::at_most(&format!("the memory of {count} certificates"), more, 6.0 * 1024.0, "KiB");
+
+    let more_data = data.abs_diff(data_without) as f64;
+    promise::at_most(&format!("the data of {count} certificates"), more_data, 6.0 * 1024.0, "KiB");
+
+    // This adds the pages of the binary that ACME maps. With 200 certificates, it measures 7.8 to 10.5 MiB.
+    let more_memory = resident.abs_diff(resident_without) as f64;
+    promise::at_most(&format!("all memory of {count} certificates"), more_memory, 12.0 * 1024.0, "KiB");
 }
 
 #[test]
