@@ -65,7 +65,7 @@ fn read_piped() -> anyhow::Result<String> {
 
 /// Returns the first line of `input` with its spaces. Fails if no browser could log in with that password.
 fn password_in(input: &str) -> anyhow::Result<String> {
-    let line = input.split('\n').next().unwrap_or_default().trim_end_matches('\r');
+    let line = input.lines().next().unwrap_or_default();
 
     ensure!(!line.is_empty(), "the password is empty: type it, or write it to standard input");
     ensure!(line.len() <= BYTES_MAX, "bcrypt uses only {BYTES_MAX} bytes of a password: choose a shorter one");

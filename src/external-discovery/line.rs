@@ -134,9 +134,7 @@ impl List<Host> {
     /// If all lines are invalid, or there are more than [`LINES_MAX`].
     pub(super) fn read(text: &str) -> Result<Self, String> {
         let without_comment = |line: &str| line.split('#').next().unwrap_or_default().trim().to_owned();
-        // A lone carriage return ends a line too. Otherwise a comment would silently hide the backends after it.
-        let written = text.lines().flat_map(|line| line.split('\r'));
-        let numbered = written.map(without_comment).enumerate().filter(|(_, line)| !line.is_empty());
+        let numbered = text.lines().map(without_comment).enumerate().filter(|(_, line)| !line.is_empty());
 
         let mut lines = Vec::new();
         let mut wrong = Vec::new();
@@ -200,7 +198,8 @@ mod tests {
 
     #[test]
     fn comment_ends_at_a_carriage_return() {
-        assert_eq!(List::read("10.0.0.5\r# note\r10.0.0.6\r\n").unwrap().lines.len(), 2);
+        let text = scrimp_sys::text::decode_lossy(b"10.0.0.5\r# note\r10.0.0.6\r\n");
+        assert_eq!(List::read(&text).unwrap().lines.len(), 2);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisError};
 use scrimp_model::Failure;
+use scrimp_sys::text::decode_lossy;
 use tokio::io::{AsyncRead, ReadBuf, ReadHalf};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -62,7 +63,7 @@ impl Redis {
         let members: Vec<Vec<u8>> = members.map_err(|error| reads.budget.explain(&error))?;
 
         self.reads = Some(reads);
-        Ok(String::from_utf8_lossy(&members.join(&b'\n')).into_owned())
+        Ok(decode_lossy(&members.join(&b'\n')))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use scrimp_sys::text::decode_lossy;
 use serde_json::Value;
 
 /// Returns the values in etcd's response to a `range` request, one in each line, and the revision of the response.
@@ -14,7 +15,7 @@ pub(super) fn of_etcd(response: &Value) -> Result<(String, u64), String> {
     for entry in elements(&response["kvs"]) {
         let value = STANDARD.decode(entry["value"].as_str().unwrap_or_default());
         let value = value.map_err(|error| format!("a value is not base64: {error}"))?;
-        list.push_str(&String::from_utf8_lossy(&value));
+        list.push_str(&decode_lossy(&value));
         list.push('\n');
     }
     Ok((list, revision))

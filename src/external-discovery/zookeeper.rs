@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use scrimp_model::Failure;
+use scrimp_sys::text::decode_lossy;
 use tokio::time::timeout;
 
 use super::connection::Wire;
@@ -229,7 +230,7 @@ fn take_text(bytes: &mut &[u8]) -> Result<String, String> {
     let length = usize::try_from(take_number(bytes)?.max(0)).unwrap_or_default();
     let (text, rest) = bytes.split_at_checked(length).ok_or(NOT_ZOOKEEPER)?;
     *bytes = rest;
-    Ok(String::from_utf8_lossy(text).into_owned())
+    Ok(decode_lossy(text))
 }
 
 /// Parses a length-prefixed frame at the start of `bytes`. Returns its content and the number of bytes consumed, or

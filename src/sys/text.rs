@@ -1,8 +1,9 @@
 //! Reads the text that a user has written: a file, a secret or standard input.
 //!
-//! The text is UTF-8, or UTF-16 with a byte order mark, as Windows PowerShell writes it. Callers see neither that mark
-//! nor CRLF. No error shows the text, because it may be a secret.
+//! The text is UTF-8, or UTF-16 with a byte order mark, as Windows PowerShell writes it. A line ends with LF, CRLF or
+//! a lone CR. Callers see only LF, and no mark. No error shows the text, because it may be a secret.
 
+use std::borrow::Cow;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
@@ -22,10 +23,20 @@ impl From<InvalidText> for io::Error {
     }
 }
 
-/// Returns the text with U+FFFD in place of invalid bytes, and whether there were any.
-fn decode_and_check(bytes: &[u8]) -> (String, bool) {
+/// Turns each line ending into LF.
+fn with_line_feeds(text: &str) -> String {
+    text.replace("\r\n", "\n").replace('\r', "\n")
+}
+
+/// Like [`decode`], but keeps the line endings.
+fn decode_verbatim(bytes: &[u8]) -> Result<Cow<'_, str>, InvalidText> {
     let (text, _, has_errors) = encoding_rs::UTF_8.decode(bytes);
-    (text.replace("\r\n", "\n"), has_errors)
+    if !has_errors {
+        return Ok(text);
+    }
+
+    let valid = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
+    Err(InvalidText { line: with_line_feeds(valid).split('\n').count() })
 }
 
 /// Decodes text.
@@ -33,20 +44,14 @@ fn decode_and_check(bytes: &[u8]) -> (String, bool) {
 /// # Errors
 /// If it has invalid bytes, as a text in Latin-1 does.
 pub fn decode(bytes: &[u8]) -> Result<String, InvalidText> {
-    let (text, has_errors) = decode_and_check(bytes);
-    if !has_errors {
-        return Ok(text);
-    }
-
-    let valid = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
-    Err(InvalidText { line: valid.split('\n').count() })
+    Ok(with_line_feeds(&decode_verbatim(bytes)?))
 }
 
 /// Like [`decode`], but replaces invalid bytes by U+FFFD. Use it where they can only be in a comment, or make their own
 /// line invalid.
 #[must_use]
 pub fn decode_lossy(bytes: &[u8]) -> String {
-    decode_and_check(bytes).0
+    with_line_feeds(&encoding_rs::UTF_8.decode(bytes).0)
 }
 
 /// Reads and decodes all of `reader`.
@@ -55,6 +60,22 @@ pub fn decode_lossy(bytes: &[u8]) -> String {
 /// If reading fails, if there are more than `bytes_max` bytes, or as for [`decode`].
 pub fn read(reader: impl Read, bytes_max: u64) -> io::Result<String> {
     Ok(decode(&paths::read_limited(reader, bytes_max)?)?)
+}
+
+/// Like [`read`], but keeps the line endings. This is only for files of variables, in which version 0.10.0 takes a lone
+/// CR as text. An upgrade must not change their values, so [`hidden_line_ending`] finds it for a report instead.
+///
+/// # Errors
+/// As for [`read`].
+pub fn read_verbatim(reader: impl Read, bytes_max: u64) -> io::Result<String> {
+    Ok(decode_verbatim(&paths::read_limited(reader, bytes_max)?)?.into_owned())
+}
+
+/// Returns the number of the first line of a [verbatim](read_verbatim) text that [`read`] would split into several
+/// lines with content.
+#[must_use]
+pub fn hidden_line_ending(verbatim: &str) -> Option<usize> {
+    verbatim.lines().position(|line| line.trim().contains('\r')).map(|index| index + 1)
 }
 
 /// Reads and decodes the file at a configured path.
@@ -85,6 +106,17 @@ mod tests {
             assert_eq!(read(bytes, 100).unwrap(), "a = \u{fc}\nb\n");
         }
         assert_eq!(first_line("\n secret \n# note"), "secret");
+    }
+
+    #[test]
+    fn lone_carriage_return_ends_a_line() {
+        let mixed = b"a\r\n# b\rc\r\rd\n";
+        assert_eq!(decode(mixed).unwrap(), "a\n# b\nc\n\nd\n");
+        assert_eq!(decode_lossy(mixed), "a\n# b\nc\n\nd\n");
+        assert_eq!(decode(b"a\rb\r\xff"), Err(InvalidText { line: 3 }));
+
+        assert_eq!(hidden_line_ending(&read_verbatim(&mixed[..], 100).unwrap()), Some(2));
+        assert_eq!(hidden_line_ending("\ra\r\r\nb\r"), None);
     }
 
     #[test]

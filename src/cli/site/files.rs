@@ -78,7 +78,7 @@ impl SiteFiles {
 
     /// Returns the site's saved variables, or `None` if there are none that can be read.
     pub(super) fn variables(&self) -> Option<String> {
-        text::read(File::open(self.variable_files(None).installed).ok()?, u64::MAX).ok()
+        text::read_verbatim(File::open(self.variable_files(None).installed).ok()?, u64::MAX).ok()
     }
 
     fn variable_files(&self, site: Option<&SiteFile>) -> VariableFiles {

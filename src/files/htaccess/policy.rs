@@ -94,7 +94,7 @@ impl Policy {
         let mut open: Vec<OpenSection> = Vec::new();
 
         let joined = text.replace("\\\n", "");
-        for line in joined.split(['\n', '\r']) {
+        for line in joined.lines() {
             let lower = line.to_ascii_lowercase();
             let words: Vec<&str> = lower.split_whitespace().map(|word| word.trim_matches(['"', '\'', '>'])).collect();
             let current = open.last().copied().unwrap_or(TOP);

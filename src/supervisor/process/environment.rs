@@ -8,6 +8,7 @@ use std::io;
 use std::path::Path;
 
 use rustix::fs::{Mode, OFlags};
+use scrimp_report::log;
 use scrimp_sys::permissions::{Untrusted, changeable_part};
 use scrimp_sys::text;
 
@@ -22,9 +23,22 @@ pub const BYTES_MAX: u64 = 128 * 1024;
 /// version 0.10.0 refuses such a line, because it does not end with its quote, and so never passes on a wrong value.
 const JSON_SUFFIX: &str = " # JSON";
 
+/// What happens to a file that [`parse`] accepts, but in which a lone carriage return hides a line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum HiddenLine {
+    /// For a check before a change.
+    Refuse,
+    /// For a start. The program gets the values that version 0.10.0 gives it, so that an upgrade does not stop it.
+    Report,
+}
+
 /// Returns the variables in an environment file, for a program that runs as `account`. Errors never quote the content,
 /// because it may be secret.
-pub(super) fn read(path: &Path, account: Option<&Account>) -> Result<Vec<(String, String)>, CommandError> {
+pub(super) fn read(
+    path: &Path,
+    account: Option<&Account>,
+    hidden_line: HiddenLine,
+) -> Result<Vec<(String, String)>, CommandError> {
     let shown = path.display();
     let mut text: Option<String> = Task::ReadText(path.to_owned()).run(account)?;
     if text.is_none() && account.is_some() {
@@ -39,15 +53,20 @@ pub(super) fn read(path: &Path, account: Option<&Account>) -> Result<Vec<(String
         None => unreadable(path, &rustix::io::Errno::ACCESS.into()),
     })?;
 
-    // `parse` ends a line only at LF. It would take a file with CR alone for one line, and lose the other variables.
-    let ends_lines_with_cr = !text.contains('\n') && text.trim_end().contains('\r');
-    if ends_lines_with_cr {
-        let message = format!("{shown}:1: the line ends with only a carriage return: save the file with LF or CRLF");
-        return Err(CommandError::Variables(message));
+    let variables = parse(&text);
+    if let Some(line) = text::hidden_line_ending(&text) {
+        let error = CommandError::Variables(format!(
+            "{shown}:{line}: the line ends with only a carriage return, which hides the next line: save the file with LF \
+             or CRLF"
+        ));
+        if hidden_line == HiddenLine::Refuse || variables == Err(line) {
+            return Err(error);
+        }
+        log::print_error(format_args!("warning: {error}"));
     }
 
     let malformed = |line| format!("{shown}:{line}: expected NAME=value, with any quotes closed on the same line");
-    parse(&text).map_err(malformed).map_err(CommandError::Variables)
+    variables.map_err(malformed).map_err(CommandError::Variables)
 }
 
 /// Returns the content of a file, or `None` if this process lacks the permission to read it.
@@ -80,7 +99,7 @@ fn read_regular(path: &Path) -> io::Result<String> {
     if !metadata.is_file() || metadata.len() > BYTES_MAX {
         return Err(io::Error::other("it is not a regular file of at most 128 KiB"));
     }
-    text::read(file, BYTES_MAX)
+    text::read_verbatim(file, BYTES_MAX)
 }
 
 /// Parses `NAME=value` lines.
@@ -101,7 +120,7 @@ fn format_line(name: &str, value: &str) -> String {
     let is_plain = value.chars().all(|c| c.is_ascii_alphanumeric() || "+,-./:=@_".contains(c));
     if is_plain {
         format!("{name}={value}\n")
-    } else if value.contains('\n') {
+    } else if value.contains(['\n', '\r']) {
         format!("{name}={}{JSON_SUFFIX}\n", serde_json::Value::from(value))
     } else {
         format!("{name}='{value}'\n")
@@ -111,7 +130,7 @@ fn format_line(name: &str, value: &str) -> String {
 /// Parses one line `NAME=value`, with an optional `export` and quotes. Returns `None` if it is invalid.
 fn variable(line: &str) -> Option<(String, String)> {
     let (name, value) = line.strip_prefix("export ").unwrap_or(line).split_once('=')?;
-    let name = name.trim();
+    let name = name.trim().trim_prefix("export\t").trim_start();
     let value = value.trim();
 
     let value = match value.chars().next() {
@@ -133,7 +152,7 @@ mod tests {
 
     #[test]
     fn values_are_literal_and_lose_their_quotes() {
-        let read = parse("# note\n\nA=b=c #d\r\nexport B=\"x $y\"\n C = ' z'\nD=\n").unwrap();
+        let read = parse("# note\n\nA=b=c #d\r\nexport B=\"x $y\"\n C = ' z'\nexport\tD=\n").unwrap();
         let read: Vec<_> = read.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         assert_eq!(read, [("A", "b=c #d"), ("B", "x $y"), ("C", " z"), ("D", "")]);
 

@@ -15,6 +15,7 @@ use scrimp_sys::users;
 use serde::{Deserialize, Serialize};
 
 use super::account::Account;
+use super::environment::HiddenLine;
 use super::helper::Task;
 use super::{CommandError, environment, explain};
 
@@ -29,7 +30,7 @@ const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 /// cannot change users.
 pub fn check(config: &ProcessConfig, inherited: Vec<(OsString, OsString)>) -> Result<(), CommandError> {
     let account = Account::choose(config.user.as_deref()).map_err(CommandError::User)?;
-    ProcessSpec::new(config.clone(), account, inherited).map(drop)
+    ProcessSpec::read(config.clone(), account, inherited, HiddenLine::Refuse).map(drop)
 }
 
 /// Replaces this process with a program, in a new session. The program keeps the standard streams, and gets SIGTERM
@@ -101,6 +102,15 @@ impl ProcessSpec {
         account: Option<Account>,
         inherited: Vec<(OsString, OsString)>,
     ) -> Result<Self, CommandError> {
+        Self::read(config, account, inherited, HiddenLine::Report)
+    }
+
+    fn read(
+        config: ProcessConfig,
+        account: Option<Account>,
+        inherited: Vec<(OsString, OsString)>,
+        hidden_line: HiddenLine,
+    ) -> Result<Self, CommandError> {
         let mut variables = vec![(OsString::from("PATH"), OsString::from(DEFAULT_PATH))];
         variables.extend(inherited);
 
@@ -119,7 +129,7 @@ impl ProcessSpec {
         // that an inaccessible file causes an error instead of being skipped.
         let site_file = || config.site_variables.iter().find(|file| !matches!(file.try_exists(), Ok(false)));
         if let Some(file) = config.environment_file.as_ref().or_else(site_file) {
-            let read = environment::read(file, account.as_ref())?;
+            let read = environment::read(file, account.as_ref(), hidden_line)?;
             variables.extend(read.into_iter().map(|(name, value)| (name.into(), value.into())));
         }
 

@@ -61,6 +61,7 @@ site = "docs"\nhosts = a||without quotes
 site = docs||there is no host
 \357\273\277site = docs||there is no host
 site = docs\nhost = a||line 2: "host" is not known
+# note\rsite = docs\r\nhost = a\r||line 3: "host" is not known
 site = docs\n\nroot@a||line 3: expected KEY = VALUE
 site = docs\nhosts = a\nhosts = b||line 3: hosts is set twice
 site = docs\nhosts = -oProxyCommand=id||is not a host
