@@ -71,6 +71,13 @@ impl AppConfig {
         self.backends.is_empty() && (self.has_auto_port || self.files.is_some())
     }
 
+    /// Returns whether the application has the name of `old`, and each of its routes.
+    #[must_use]
+    pub fn fully_replaces(&self, old: &Self) -> bool {
+        let own: BTreeSet<_> = route_keys(&self.app).into_iter().collect();
+        self.app.name == old.app.name && route_keys(&old.app).iter().all(|route| own.contains(route))
+    }
+
     /// Returns a message for each configuration key that is set but has no effect on this kind of application.
     #[must_use]
     pub fn ignored_keys(&self) -> Vec<String> {

@@ -431,7 +431,15 @@ impl OfferReader<'_> {
             return;
         }
 
-        for (host, path) in claimed_routes(app).into_iter().chain(inherited_routes(member, app)) {
+        // Likewise, a replaced version gives up the routes that its successor lacks, once it is no longer in reserve.
+        let mut routes = claimed_routes(app);
+        let is_retiring = health.state.is_draining() && health.state != AppState::Finishing;
+        if is_retiring && let Some(successor) = serving_version(member, &app.name) {
+            let kept: BTreeSet<_> = claimed_routes(successor).into_iter().collect();
+            routes.retain(|route| kept.contains(route));
+        }
+
+        for (host, path) in routes.into_iter().chain(inherited_routes(member, app)) {
             match self.check_host(offered, host.as_ref()) {
                 Ok(()) => join(self.claim(app, host, path)),
                 Err(refusal) => self.refuse(member, app, health.reason, refusal),
@@ -454,13 +462,23 @@ impl OfferReader<'_> {
     }
 }
 
+/// Returns the applications of `member` with this name. A deploy has two: the old and the new version.
+fn versions<'a>(member: &'a Member, name: &AppName) -> impl Iterator<Item = &'a (App, AppState)> {
+    member.offer.iter().flat_map(|offer| &offer.apps).filter(move |(app, _)| app.name == *name)
+}
+
+/// Returns the first version of an application of `member` that does not drain.
+fn serving_version<'a>(member: &'a Member, name: &AppName) -> Option<&'a App> {
+    versions(member, name).find(|(_, state)| !state.is_draining()).map(|(app, _)| app)
+}
+
 /// Returns the routes of a replaced version of `app` that only a broader route of `app` covers, as after a deploy that
-/// changes a domain to a wildcard. The replaced version claims them while it drains, so they would have no backend.
+/// changes a domain to a wildcard. The replaced version claims them while it is in reserve, so the trial of `app` would
+/// not see their requests.
 fn inherited_routes(member: &Member, app: &App) -> Vec<(Option<DomainPattern>, PathPrefix)> {
     // Take only one version of each kind, so that an offer with many cannot multiply its routes.
-    let versions = || member.offer.iter().flat_map(|offer| &offer.apps).filter(|(other, _)| other.name == app.name);
-    let is_successor = versions().find(|(_, state)| !state.is_draining()).is_some_and(|(new, _)| new.port == app.port);
-    let Some((old, _)) = versions().find(|(_, state)| state.is_draining()) else { return Vec::new() };
+    let is_successor = serving_version(member, &app.name).is_some_and(|new| new.port == app.port);
+    let Some((old, _)) = versions(member, &app.name).find(|(_, state)| state.is_draining()) else { return Vec::new() };
 
     let is_http = |app: &App| app.protocol.transport() == Transport::Http && !app.is_internal();
     if !is_successor || !is_http(app) || !is_http(old) || old.listen != app.listen {

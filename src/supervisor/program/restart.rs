@@ -670,7 +670,11 @@ impl ProgramSupervisor {
             let names: Vec<AppName> = new_apps.iter().map(|app| app.app.name.clone()).collect();
             offering.confirm(&names, restart.deadline).await?;
             offering.check_stopped_balancers(&refusable).await?;
-            offering.end_reserve(old_apps).await;
+
+            // An old application with a route that the new program lacks serves it until no rollback can come.
+            let is_replaced = |old: &&AppConfig| new_apps.iter().any(|new| new.fully_replaces(old));
+            let replaced: Vec<AppConfig> = old_apps.iter().filter(is_replaced).cloned().collect();
+            offering.end_reserve(&replaced).await;
             Ok::<_, String>(())
         };
         let observed = async {

@@ -604,3 +604,28 @@ fn new_version_with_a_broader_route_serves_the_route_of_the_draining_one() {
     assert_eq!(Vec::from_iter(backends.iter().map(|backend| backend.address.port())), [9999]);
     assert_eq!(next(&during, &[node(1, &[new])]).routes.len(), 1);
 }
+
+#[test]
+fn replaced_version_serves_a_dropped_domain_only_while_it_is_in_reserve() {
+    let old = app("shop", &["old.example", "shop.example"], "/");
+    let new = App { port: port(9999), ..app("shop", &["shop.example"], "/") };
+    let deploying = |state| {
+        let mut node = node(1, &[old.clone(), new.clone()]);
+        node.apps[0].1 = state;
+        [node]
+    };
+
+    for can_hold in [true, false] {
+        let mut inputs = PoolInputs::default();
+        inputs.settings.can_hold = can_hold;
+
+        let on_trial = next_with(&Pools::default(), &deploying(AppState::Finishing), &inputs);
+        assert_eq!(served(&on_trial, "old.example", "/"), "shop 1");
+
+        for state in [AppState::Draining, AppState::Closing] {
+            let draining = next_with(&on_trial, &deploying(state), &inputs);
+            assert_eq!(served(&draining, "old.example", "/"), "nobody", "{state:?}");
+            assert_eq!(served(&draining, "shop.example", "/"), "shop 1");
+        }
+    }
+}
