@@ -2,6 +2,7 @@
 
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, thread};
 
@@ -10,9 +11,10 @@ use support::application::Application;
 use support::haproxy::Haproxy;
 use support::nginx::Nginx;
 use support::node::{Cluster, Successor, Via, http_get};
+use support::service::Service;
 use support::site::generate_mode;
 use support::traffic::{Load, Traffic};
-use support::{Origin, PATIENCE, Wire, eventually, require, short_or_full, until_within};
+use support::{Origin, PATIENCE, Wire, eventually, program, require, short_or_full, until_within};
 
 use crate::program_site::ProgramSite;
 
@@ -136,6 +138,41 @@ fn kept_connections_follow_a_deploy_after_an_upgrade() {
     traffic.wait_for(10);
     traffic.stop([&site.application]).check_all_succeeded();
     assert_eq!(fs::read_to_string(&target).unwrap(), file);
+}
+
+#[test]
+#[ignore = "interop: needs nginx and the first release"]
+fn change_of_version_that_keeps_the_paths_needs_no_reload_of_nginx() {
+    require::sandbox();
+    let (old, new) = (require::tool("first-release/scrimp"), PathBuf::from(program()));
+    let (nginx, mut cluster) = (Nginx::start(), Cluster::new());
+    let config = nginx.config(TemplateSource::Nginx);
+    let mut application = Application::new(cluster.directory.path());
+    application.start();
+    let listen = cluster.listen();
+
+    let settings = generate_mode("nginx", &config, DIRECT);
+    let lb = Service::start(&mut cluster, "lb", &old, |cluster, bind| {
+        cluster.balancer_at(cluster.ip, "lb", &settings, bind)
+    });
+    let app = format!(
+        "[[app]]\nname = 'web'\nport = {}\nlisten = {}\nheaders = {{ X-Frame-Options = 'DENY' }}",
+        application.port,
+        listen.port()
+    );
+    let backend = Service::start(&mut cluster, "a", &old, |cluster, bind| cluster.start("backend", "a", &app, bind));
+    eventually("the site is served", || http_get(listen, "x", "/").is_ok_and(|(status, _)| status == 200));
+    let file = fs::read_to_string(&config.target).unwrap();
+
+    let traffic = Traffic::start(&[listen], Load { http2: 0, slow_every: 0, ..Load::default() });
+    for (service, program) in [(&lb, &new), (&backend, &new), (&lb, &old)] {
+        traffic.wait_for(200);
+        service.upgrade(program);
+        traffic.wait_for(200);
+        assert_eq!(fs::read_to_string(&config.target).unwrap(), file);
+        assert_eq!(lb.node.metric("scrimp_generate_reloads_total"), Some(0.0), "{}", lb.node.log());
+    }
+    traffic.stop([&application]).check_all_succeeded();
 }
 
 #[test]
