@@ -23,7 +23,7 @@ use super::workers::{Program, Workers};
 use super::{Config, Error, TemplateSource, haproxy, include};
 
 /// Placeholder in `lb.generate.check` for the path of the new file before it replaces the old one.
-const CANDIDATE: &str = "{candidate}";
+pub(crate) const CANDIDATE: &str = "{candidate}";
 
 /// How long HAProxy's old process still accepts clients after a reload: the `grace` of the built-in template, and a
 /// margin.
@@ -238,6 +238,23 @@ impl Apply {
         ports
     }
 
+    /// Returns one of the TCP `ports` that a program other than nginx or HAProxy has. Returns `None` if the rest of their
+    /// configuration is unknown, because they may have the port themselves.
+    pub(crate) async fn port_of_other_program(&self, ports: BTreeSet<Port>) -> Option<Port> {
+        let in_use = self.ports_in_use(ports, false).await;
+        if in_use.is_empty() {
+            return None;
+        }
+
+        if self.template == TemplateSource::Haproxy {
+            let own = haproxy::bound_ports(&self.check, &self.target.path)?;
+            return in_use.into_iter().find(|port| !own.contains(&port.get()));
+        }
+
+        let dump = self.dump().await?;
+        in_use.into_iter().find(|port| !include::has_server_on(&port.to_string(), &dump))
+    }
+
     /// Runs the configuration checks on the generated file on disk, if there is one.
     ///
     /// # Errors
@@ -406,7 +423,7 @@ impl Apply {
     /// Runs the checks that need no file on disk. With a built-in nginx template and nginx itself as the check command,
     /// nginx checks `text` without the rest of its configuration. With HAProxy, its other files must not use the same
     /// ports as `text`. In all other cases this does nothing.
-    async fn check_alone(&self, text: &str) -> Result<(), Error> {
+    pub(crate) async fn check_alone(&self, text: &str) -> Result<(), Error> {
         if self.template == TemplateSource::Haproxy
             && let Some((place, port)) = haproxy::conflicting_port(&self.check, &self.target.path, text)
         {

@@ -2,15 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::ptr;
+use std::sync::Arc;
 use std::time::Instant;
 
 use scrimp_model::Failure;
+use scrimp_model::name::AppName;
 use scrimp_model::pool::{AutoHttps, Pools, Route};
 use scrimp_report::{OfferProblem, UnservedRoute, Verdict};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::{Renderer, Run, omitted};
+use crate::oversize::{self, Nodes};
+use crate::{Error, Generator, Managed, Rendered, Renderer, Run, apply, omitted, rejected};
 
 /// Maximum number of dry runs that wait for the generator.
 const WAITING_MAX: usize = 16;
@@ -19,13 +22,22 @@ const WAITING_MAX: usize = 16;
 /// busy with dry runs.
 const PAUSE_FACTOR: u32 = 4;
 
-/// A request to the generator: would nginx or HAProxy serve these routes? It writes no file, and reloads nothing.
+/// A request to the generator: would nginx or HAProxy serve these routes? It neither changes the generated file, nor reloads.
 #[derive(Debug)]
 pub struct DryRun {
-    /// The routes as they would be after the deploy.
-    pub routes: Vec<Route>,
+    /// What the deploy would change.
+    pub proposal: Proposal,
     /// Gets the verdict. It is dropped without one if the generator stops.
     pub reply: oneshot::Sender<Verdict>,
+}
+
+/// The state of a balancer after a deploy that has not begun yet.
+#[derive(Debug, Default)]
+pub struct Proposal {
+    /// The routes of the deployed applications.
+    pub routes: Vec<Route>,
+    /// The pools of all applications.
+    pub pools: Arc<Pools>,
 }
 
 /// The dry runs that wait for a generator.
@@ -94,35 +106,81 @@ fn unserved(route: &Route, cause: Failure) -> UnservedRoute {
 }
 
 impl Run {
-    /// Replies to a dry run, and delays the next one.
-    pub(crate) async fn dry_run(&mut self, DryRun { routes, reply }: DryRun) {
+    /// Replies to a dry run, and delays the next one. `pools` and `managed` are those of the current file.
+    pub(crate) async fn dry_run(&mut self, DryRun { proposal, reply }: DryRun, pools: &Pools, managed: Arc<Managed>) {
         let began = Instant::now();
-        let _ = reply.send(self.judge(routes).await);
+        let verdict = self.find_obstacle(proposal, pools, managed).await.unwrap_or(Verdict::Passed);
+        let _ = reply.send(verdict);
 
         self.generator.dry_runs.next_at = Instant::now() + began.elapsed() * PAUSE_FACTOR;
     }
 
-    async fn judge(&self, mut routes: Vec<Route>) -> Verdict {
-        let renderer = &self.generator.renderer;
+    /// Returns the verdict that stops the deploy, or `None` if nginx or HAProxy would serve it.
+    async fn find_obstacle(&self, proposal: Proposal, pools: &Pools, managed: Arc<Managed>) -> Option<Verdict> {
+        let Proposal { mut routes, pools: next } = proposal;
+        let Generator { renderer, apply, .. } = &self.generator;
         let report = self.report.get();
 
         // A deploy does not depend on this balancer for the routes that it does not serve anyway.
         let is_unserved =
-            |route: &Route| report.unserved.iter().any(|old| old.app == route.pool.app && old.nodes == route.nodes);
-        routes.retain(|route| renderer.template.declaration.serves(route.transport) && !is_unserved(route));
+            |app: &AppName, nodes: &Nodes| report.unserved.iter().any(|old| old.app == *app && *old.nodes == *nodes);
+        routes.retain(|route| {
+            renderer.template.declaration.serves(route.transport) && !is_unserved(&route.pool.app, &route.nodes)
+        });
+        let first = routes.first()?;
 
         if let Some(closed) = routes.iter().find_map(|route| renderer.closed(route)) {
-            return refuses(&closed);
+            return Some(refuses(&closed));
         }
 
-        // A mistake in another file of nginx or HAProxy would keep it from loading any new file. Skip that check while
-        // the generated file is from an earlier scrimp process, because it may refer to certificates that are gone.
-        let needs_check =
-            !routes.is_empty() && self.has_written && !report.is_down && !self.generator.apply.has_stopped();
-        if needs_check && let Err(error) = self.generator.apply.check_current_file().await {
-            return cannot_load(&error.failure());
+        let rendered = match self.preview(next, managed).await {
+            Ok(rendered) => rendered,
+            Err(error) => return Some(cannot_load(&error.failure())),
+        };
+        let is_newly_left_out =
+            |nodes: &&Nodes| !report.unserved.iter().any(|old| !old.nodes.is_disjoint(nodes) || *old.nodes == **nodes);
+        if let Some(nodes) = rendered.oversized.iter().find(is_newly_left_out) {
+            return Some(refuses(&unserved(first, oversize::refusal(nodes))));
         }
 
-        Verdict::Passed
+        // Skip the checks while the generated file is from an earlier scrimp process, because it may refer to
+        // certificates that are gone.
+        if !self.has_written || report.is_down || apply.has_stopped() {
+            return None;
+        }
+
+        // A mistake in another file of nginx or HAProxy would keep it from loading any new file.
+        if let Err(error) = apply.check_current_file().await {
+            return Some(cannot_load(&error.failure()));
+        }
+        if let Err(error) = apply.check_alone(&rendered.text).await {
+            return Some(cannot_load(&error.failure()));
+        }
+
+        self.find_taken_port(&routes, pools).await.as_ref().map(refuses)
+    }
+
+    /// Renders the file for `pools` on a blocking thread.
+    async fn preview(&self, pools: Arc<Pools>, managed: Arc<Managed>) -> Result<Rendered, Error> {
+        let renderer = Arc::clone(&self.generator.renderer);
+        let directory = self.generator.directory.clone();
+        let left_out = self.rejected.groups();
+        apply::blocking(move || renderer.render(&pools, &directory.write(&managed)?, &left_out)).await
+    }
+
+    /// Returns one of `routes` whose port is new to `pools`, and which another program has. The checks of nginx and
+    /// HAProxy pass such a port, and only their reload fails.
+    async fn find_taken_port(&self, routes: &[Route], pools: &Pools) -> Option<UnservedRoute> {
+        let known = rejected::tcp_ports(pools);
+        let new_port = |route: &Route| {
+            rejected::tcp_port(route).filter(|port| route.https != AutoHttps::Copy && !known.contains(port))
+        };
+
+        let port = self.generator.apply.port_of_other_program(routes.iter().filter_map(new_port).collect()).await?;
+        let cause = Failure::new(
+            format!("port {port} is taken by another program on the balancer's machine"),
+            format!("find that program with `ss -ltnp sport = {port}` and stop it, or choose another listen port"),
+        );
+        routes.iter().find(|route| new_port(route) == Some(port)).map(|route| unserved(route, cause))
     }
 }

@@ -262,7 +262,7 @@ impl Renderer {
         let (forgeable, mut routes): (Vec<&Route>, Vec<&Route>) =
             rejected::routes(pools, left_out).into_iter().partition(|route| omitted::is_forgeable(route, pools));
         let declaration = &self.template.declaration;
-        let mut warnings = Vec::new();
+        let mut oversized = Vec::new();
 
         loop {
             // Step 2: compute the template variables.
@@ -276,9 +276,11 @@ impl Renderer {
 
             match (model, text) {
                 (Some(model), Some(text)) => {
+                    let mut warnings = Vec::from_iter(oversized.iter().map(oversize::warning));
                     warnings.extend(omitted::warnings(&self.source, declaration, &model, &routes, &forgeable));
                     let unserved = self.unserved(pools, &routes);
-                    return Ok(Rendered { omitted: warnings, unserved, text, user_lists: model.shared.user_lists });
+                    let user_lists = model.shared.user_lists;
+                    return Ok(Rendered { omitted: warnings, unserved, oversized, text, user_lists });
                 }
                 (model, _) => {
                     // The configuration is too large, so try again without the nodes whose routes take the most space.
@@ -286,7 +288,7 @@ impl Renderer {
                     // requests for a dropped, more specific route, without that route's access restrictions.
                     let nodes = oversize::largest(&routes, model.as_ref()).ok_or_else(|| self.template.too_large())?;
                     routes.retain(|route| *route.nodes != *nodes && route.nodes.is_disjoint(nodes));
-                    warnings.push(oversize::warning(nodes));
+                    oversized.push(nodes.clone());
                 }
             }
         }
@@ -312,6 +314,8 @@ struct Rendered {
     omitted: Vec<Failure>,
     /// The routes at which `text` does not serve the application.
     unserved: Vec<UnservedRoute>,
+    /// The nodes whose routes `text` lacks, because it would be too large with them.
+    oversized: Vec<oversize::Nodes>,
     /// The lists of users for password-protected paths. `text` may contain their password hashes, or refer to their
     /// password files.
     user_lists: Vec<rules::UserList>,
@@ -561,7 +565,7 @@ impl Run {
                 },
                 // Without automatic HTTPS the channel is closed. The pattern then fails, which disables this branch.
                 Ok(()) = managed.changed() => self.limiter.changed(Instant::now()),
-                Some(request) = self.generator.dry_runs.next() => self.dry_run(request).await,
+                Some(request) = self.generator.dry_runs.next() => self.dry_run(request, &pools.get(), managed.get()).await,
                 () = sleep_until(due) => {
                     // Steps 2 to 7 of the module documentation: render, check, install and reload. `select!` never
                     // cancels a handler, so a shutdown cannot interrupt them.
@@ -756,7 +760,7 @@ impl Run {
     /// installs and loads it.
     async fn write(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) -> Attempt {
         // Steps 2 and 3: compute the variables, and render.
-        let (Rendered { text, omitted, unserved, user_lists }, acme) =
+        let (Rendered { text, omitted, unserved, user_lists, .. }, acme) =
             match self.prepare(pools, managed, self.rejected.groups()).await {
                 Ok(prepared) => prepared,
                 Err(error) => return Attempt::failed(error),

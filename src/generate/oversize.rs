@@ -61,11 +61,20 @@ pub(crate) fn largest<'a>(routes: &[&'a Route], model: Option<&Model>) -> Option
 
 /// Returns the warning for nodes whose routes are left out.
 pub(crate) fn warning(nodes: &Nodes) -> Failure {
+    describe(nodes, "are not served")
+}
+
+/// Returns the reason for refusing a deploy after which the routes of `nodes` would be left out.
+pub(crate) fn refusal(nodes: &Nodes) -> Failure {
+    describe(nodes, "would not be served")
+}
+
+fn describe(nodes: &Nodes, consequence: &str) -> Failure {
     let names: Vec<&str> = nodes.iter().map(NodeName::as_str).collect();
     let whose = if names.is_empty() { "service discovery".to_owned() } else { names.join(", ") };
     Failure::new(
         format!(
-            "the applications of {whose} are not served: with them, the file would have more than {} MiB",
+            "the applications of {whose} {consequence}: with them, the file would have more than {} MiB",
             RENDERED_BYTES_MAX >> 20
         ),
         "give them fewer domains, paths and rules, or use lb.mode = \"proxy\"",

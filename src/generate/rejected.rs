@@ -99,7 +99,8 @@ pub(crate) fn routes<'a>(pools: &'a Pools, left_out: &Groups) -> Vec<&'a Route> 
     pools.routes.iter().filter(|route| !is_left_out(route)).collect()
 }
 
-fn tcp_port(route: &Route) -> Option<Port> {
+/// Returns the listen port of a route, unless it is for UDP.
+pub(crate) fn tcp_port(route: &Route) -> Option<Port> {
     (route.transport.ip_protocol() == IpProtocol::Tcp).then_some(route.listen)
 }
 

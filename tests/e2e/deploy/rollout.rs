@@ -1,13 +1,15 @@
 //! Old programs that must stay: for the other programs of their site, or for a balancer that cannot load a new file.
 
+use std::net::TcpListener;
 use std::time::Duration;
 use std::{fs, thread};
 
-use scrimp_generate::TemplateSource;
+use scrimp_generate::{Config, TemplateSource};
+use support::haproxy::Haproxy;
 use support::nginx::Nginx;
 use support::node::{Cluster, http_get, run};
 use support::site::generate_mode;
-use support::{eventually, require};
+use support::{Origin, eventually, require};
 
 use super::one_process::{Machine, app, program};
 use crate::program_site::ProgramSite;
@@ -134,4 +136,76 @@ fn nginx_of_a_stopped_balancer_prevents_the_migration() {
     nginx.stop();
     let (status, text) = deploy();
     assert!(status.success() && fs::exists("/run/migrated").unwrap(), "{text}");
+}
+
+/// Asserts that the deploy of `site` is refused with `cause`, before its migration.
+#[track_caller]
+fn assert_refused_early(machine: &Machine, site: &str, cause: &str) {
+    let (status, text) = machine.try_deploy("shop", site, &["--", "touch", "/run/migrated"]);
+    assert!(status == 1 && text.contains(cause), "{status}: {text}");
+    assert!(!fs::exists("/run/migrated").unwrap(), "{text}");
+}
+
+/// Returns the table of an application that serves the release's files at the port `listen`.
+fn files_at(listen: u16) -> String {
+    format!("[[app]]\nname = 'at-{listen}'\nfiles = 'public'\nport = 'auto'\nlisten = {listen}\n")
+}
+
+fn check_taken_port_prevents_the_migration(template: &str, config: &Config) {
+    let machine = Machine::with_balancer(&generate_mode(template, config, ""));
+    let site = files_at(machine.listen.port());
+    machine.deploy(&site, "20s", 0, &[]);
+
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = taken.local_addr().unwrap().port();
+    let larger = site + &files_at(port);
+    assert_refused_early(&machine, &larger, &format!("port {port} is taken"));
+    assert_eq!(http_get(machine.listen, "x", "/").unwrap().0, 200);
+
+    drop(taken);
+    machine.deploy(&larger, "20s", 0, &[]);
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn taken_port_of_nginx_prevents_the_migration() {
+    require::sandbox();
+    let nginx = Nginx::start();
+    check_taken_port_prevents_the_migration("nginx", &nginx.config(TemplateSource::Nginx));
+}
+
+#[test]
+#[ignore = "needs haproxy"]
+fn taken_port_of_haproxy_prevents_the_migration() {
+    require::sandbox();
+    let haproxy = Haproxy::start();
+    check_taken_port_prevents_the_migration("haproxy", &haproxy.config());
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn oversized_file_prevents_the_migration() {
+    require::sandbox();
+    let directory = tempfile::tempdir().unwrap();
+    let target = directory.path().join("out.conf");
+    let settings =
+        format!("mode = 'generate'\n[lb.generate]\ntarget = {target:?}\ncheck = ['true']\nreload = ['true']\n");
+    let machine = Machine::with_balancer(&settings);
+    let origin = Origin::named("web");
+    let public = machine.public(&origin.port().to_string());
+
+    // The rules of an application for any host are repeated in the server block of each domain.
+    let with_rules = |name: &str| {
+        let rule = |number| format!("[[app.rule]]\npath = '/{name}/{number}'\nrespond = 200\n");
+        let config =
+            format!("[[app]]\nname = '{name}'\npath = '/{name}'\n{public}") + &String::from_iter((0..30).map(rule));
+        let backend = machine.cluster.start("backend", name, &config, &[]);
+        machine.lb.wait_ready_backends(name, 1);
+        backend
+    };
+    let _backends = ["one", "two", "three", "four"].map(with_rules);
+
+    let at_domain = |number| format!("[[app]]\nname = 'a{number}'\ndomains = ['a{number}.test']\n{public}");
+    assert_refused_early(&machine, &String::from_iter((0..100).map(at_domain)), "more than 16 MiB");
+    machine.deploy(&at_domain(0), "20s", 0, &[]);
 }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rollout::{KnownFaults, Rollout};
-use scrimp_generate::dry_run::DryRun;
+use scrimp_generate::dry_run::{DryRun, Proposal};
 use scrimp_model::Failure;
 use scrimp_model::app::{App, AppState, Offer};
 use scrimp_model::member::{Member, NodeId, Roster};
@@ -140,16 +140,16 @@ impl Verdicts {
             return (Stage::Done(Verdict::Pending), Duration::ZERO);
         };
 
-        let routes = routes.map(|(routes, plan)| {
+        let proposal = routes.map(|(proposal, plan)| {
             self.searches.insert(node, plan.start(tunnels));
-            routes
+            proposal
         });
-        let stage = match (routes, self.serving.get()) {
+        let stage = match (proposal, self.serving.get()) {
             (Err(problem), _) => Stage::Done(Verdict::Refuses(problem.failure().into())),
             (Ok(_), Serving::NotYet | Serving::Proxy { .. }) => Stage::Done(Verdict::Passed),
-            (Ok(routes), Serving::Generate { dry_runs, .. }) => {
+            (Ok(proposal), Serving::Generate { dry_runs, .. }) => {
                 let (reply, verdict) = oneshot::channel();
-                let _ = dry_runs.try_send(DryRun { routes, reply });
+                let _ = dry_runs.try_send(DryRun { proposal, reply });
                 Stage::Checking(verdict)
             }
         };
@@ -252,16 +252,16 @@ impl Preview {
         Ok(())
     }
 
-    /// Computes the pools that would follow `pools`, and returns the routes of the proposed applications, with
+    /// Computes the pools that would follow `pools`. Returns them with the routes of the proposed applications, and
     /// the plan for finding their surroundings.
     ///
     /// # Errors
     /// With the first problem that the proposed applications would cause, and that does not exist already.
-    fn routes(&self, roster: &Roster, pools: &Pools) -> Result<(Vec<Route>, Plan), OfferProblem> {
+    fn routes(&self, roster: &Roster, pools: &Pools) -> Result<(Proposal, Plan), OfferProblem> {
         let is_proposed = |name: &_| self.apps.iter().any(|app| app.name == *name);
         let mut next_roster = roster.clone();
         let Some(at) = roster.members.iter().position(|member| member.id == self.node) else {
-            return Ok((Vec::new(), Plan::default()));
+            return Ok((Proposal::default(), Plan::default()));
         };
 
         let mut offer = roster.members[at].offer.as_deref().cloned().unwrap_or_default();
@@ -295,7 +295,7 @@ impl Preview {
         let name = roster.members[at].name.as_ref();
         let is_own =
             |route: &Route| is_proposed(&route.pool.app) && name.is_some_and(|name| route.nodes.contains(name));
-        let (granted, others): (Vec<Route>, Vec<Route>) = next.routes.into_iter().partition(is_own);
+        let (granted, others): (Vec<Route>, Vec<Route>) = next.routes.iter().cloned().partition(is_own);
 
         // A backend learns only about the hosts that it may serve. So the list would be incomplete after a refusal.
         let is_refused = next.refused.iter().any(|refused| refused.node == self.node && is_proposed(&refused.app));
@@ -311,6 +311,6 @@ impl Preview {
             },
             requests: surroundings::page_requests(member, &self.apps, &granted, pools),
         };
-        Ok((granted, plan))
+        Ok((Proposal { routes: granted, pools: Arc::new(next) }, plan))
     }
 }
