@@ -372,11 +372,8 @@ impl Broker {
 
             let is_busy = relay.is_stalled() || (is_half_closed && relay.is_response_due);
             let idle_since = (!is_busy).then_some(active_at);
-            let usage = match relay.is_response_due {
-                _ if is_half_closed || has_app_closed => Usage::Unknown { idle_since },
-                true => Usage::Pending { idle_since },
-                false => Usage::Answered { idle_since },
-            };
+            let awaits_response = relay.is_response_due && !is_half_closed && !has_app_closed;
+            let usage = if awaits_response { Usage::Pending { idle_since } } else { Usage::Unknown { idle_since } };
             let must_close = draining.decide(backend, is_stopping, usage, now).0.is_some();
             if must_close {
                 relay.end_upload();

@@ -336,8 +336,8 @@ impl AppSettings {
         })
     }
 
-    /// Returns how long a drain leaves streams open. It is also the silence after which a drain closes a TCP connection
-    /// that need not stay until the deadline.
+    /// Returns how long a drain leaves streams open, which is also how long a TCP connection must be idle before the
+    /// drain closes it.
     #[must_use]
     pub fn drain_grace(&self) -> Duration {
         self.drain_grace_ms.map_or(DRAIN_GRACE, |ms| Duration::from_millis(ms.into()))

@@ -6,10 +6,8 @@
 //! |---|---|
 //! | a request, an upload, a download | never: the drain waits for it |
 //! | an upgrade (status 101), an event stream, a stream of gRPC, gRPC-Web or Connect | after the application's `drain-grace` |
-//! | a TCP connection | at the deadline of the backend's drain; if `drain-grace` is set, also when it is idle for that long |
-//!
-//! Silence does not show whether a TCP response is complete, or has only paused. Only a stopping balancer assumes that
-//! it is complete: its ports are closed while it waits for its last clients, so a longer wait would lose new requests.
+//! | a TCP connection | when it is idle for `drain-grace`, or at the deadline of the backend's drain |
+//! | a TCP connection that may be waiting for a response | at that deadline; like any other if `drain-grace` is set |
 //!
 //! The last backend of a route keeps its connections while it still serves, because their clients would only reconnect
 //! to it. Meanwhile [`Load::lasting`] counts those that the drain has to wait for. This module does no I/O.
@@ -43,18 +41,13 @@ pub enum Usage {
     Request,
     /// A stream that stays open indefinitely, such as a WebSocket.
     Stream,
-    /// A connection that may carry short requests or an endless stream, and that counts as idle while it is silent.
+    /// A raw TCP connection. The balancer cannot tell whether it carries short requests or an endless stream.
     Unknown {
         /// Since when the connection has been idle. `None` while it is busy.
         idle_since: Option<Instant>,
     },
     /// A raw TCP connection whose client may be waiting for a slow response, so that silence does not prove it idle.
     Pending {
-        /// The start of the current silence. `None` while bytes move.
-        idle_since: Option<Instant>,
-    },
-    /// A raw TCP connection without an unanswered request. It may be idle, or in a pause of a response or a transaction.
-    Answered {
         /// The start of the current silence. `None` while bytes move.
         idle_since: Option<Instant>,
     },
@@ -101,10 +94,8 @@ impl Draining {
         }
 
         // An application that sets `drain-grace` has declared how long a silence may last.
-        let has_grace = backend.settings.drain_grace_ms.is_some();
         let usage = match usage {
-            Usage::Pending { idle_since } if has_grace => Usage::Unknown { idle_since },
-            Usage::Answered { idle_since } if has_grace || is_stopping => Usage::Unknown { idle_since },
+            Usage::Pending { idle_since } if backend.settings.drain_grace_ms.is_some() => Usage::Unknown { idle_since },
             usage => usage,
         };
 
@@ -177,7 +168,7 @@ impl Times {
             _ if is_deadline => Some(now),
             Usage::Stream => Some((began + grace).max(*self.stream_since.get_or_insert(now) + YOUNG)),
             Usage::Unknown { idle_since } => idle_since.map(|since| since.max(began) + grace),
-            Usage::Pending { .. } | Usage::Answered { .. } => drain.is_none().then_some(began + PENDING_MAX),
+            Usage::Pending { .. } => drain.is_none().then_some(began + PENDING_MAX),
         };
         let is_due = ends_at.is_some_and(|at| at <= now);
 

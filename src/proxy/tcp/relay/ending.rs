@@ -120,13 +120,10 @@ impl Ending {
         let is_idle = is_empty(&relay.up) && is_empty(&relay.down) && !awaits_last_response;
         let idle_since = is_idle.then_some(relay.moved_at.into_std());
 
-        if self.is_half_closed || relay.down.is_done {
-            return Usage::Unknown { idle_since };
-        }
-
         // With TLS passthrough, the last bytes prove nothing: a server sends its session tickets after the request.
         let may_await_response = relay.is_response_due || relay.up.is_tls == Some(true);
-        if may_await_response { Usage::Pending { idle_since } } else { Usage::Answered { idle_since } }
+        let is_open = !self.is_half_closed && !relay.down.is_done;
+        if may_await_response && is_open { Usage::Pending { idle_since } } else { Usage::Unknown { idle_since } }
     }
 }
 
