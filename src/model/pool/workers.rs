@@ -9,6 +9,9 @@
 //! ```text
 //! worker mail web-1 shop running 1798761600 example.com - db *
 //! ```
+//!
+//! Beyond a machine's first [`OLD_WORKERS_MAX`] workers, a line begins with `more-worker`. A balancer of scrimp 0.10 skips
+//! it. It does not see these workers in the machine's offer, and so would report them as missing.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +24,7 @@ use crate::member::Roster;
 use crate::name::{NodeName, ProgramName, SiteName};
 use crate::pass::Origin;
 use crate::share::{KeyOwner, keep_fairly};
-use crate::worker::WorkerInstance;
+use crate::worker::{OLD_WORKERS_MAX, WorkerInstance};
 
 /// Maximum number of remembered workers.
 const KNOWN_MAX: usize = 4096;
@@ -183,7 +186,14 @@ impl KnownWorkers {
 
     /// Returns the lines for [`KnownWorkers::read`].
     pub(super) fn lines(&self, start: Start) -> impl Iterator<Item = String> {
+        let mut counts: BTreeMap<&NodeName, usize> = BTreeMap::new();
         self.0.iter().map(move |((name, node), worker)| {
+            // An offer lists its workers by name too.
+            let is_expected = matches!(worker.fate, WorkerFate::Running | WorkerFate::Lost(_));
+            let count = counts.entry(node).or_default();
+            *count += usize::from(is_expected);
+            let kind = if is_expected && *count > OLD_WORKERS_MAX { "more-worker" } else { "worker" };
+
             let site = worker.site.as_ref().map_or("*", SiteName::as_str);
             let fate = match worker.fate {
                 WorkerFate::Running => "running".to_owned(),
@@ -197,7 +207,7 @@ impl KnownWorkers {
             let domains = domains.as_deref().map_or_else(|| "*".to_owned(), write_list);
             let [offers, uses] = [offers, uses].map(|apps| write_list(apps));
             let invitation = worker.invitation.as_ref().map_or("*", NodeName::as_str);
-            format!("worker {name} {node} {site} {fate} {changed_at} {domains} {offers} {uses} {invitation}\n")
+            format!("{kind} {name} {node} {site} {fate} {changed_at} {domains} {offers} {uses} {invitation}\n")
         })
     }
 }
@@ -221,7 +231,7 @@ fn write_list<T: ToString>(items: &[T]) -> String {
 
 /// Parses the line of one worker. Returns `None` if it is invalid, or is not about a worker.
 pub(super) fn read_line(line: &str, start: Start, now: Instant) -> Option<((ProgramName, NodeName), KnownWorker)> {
-    let words: Vec<&str> = line.strip_prefix("worker ")?.split(' ').collect();
+    let words: Vec<&str> = line.trim_prefix("more-").strip_prefix("worker ")?.split(' ').collect();
     let [name, node, site, fate, changed_at, domains, offers, uses, invitation, ..] = words[..] else {
         return None;
     };
@@ -262,5 +272,16 @@ mod tests {
         let text =
             "worker jobs web-2 * replaced 0 * - - *\nworker mail web-1 shop 0 0 *.a.example,b.example - db web\n";
         assert_eq!(check_text("state-workers", Growth::Lines, text, |text| Some(read(text))), text);
+    }
+
+    #[test]
+    fn format_of_more_than_32_known_workers() {
+        let start = (Instant::now(), UNIX_EPOCH);
+        let read = |text: &str| KnownWorkers::read(text, start, start.0).lines(start).collect::<String>();
+
+        let first = (0..OLD_WORKERS_MAX).map(|number| format!("worker job-{number:02} web-1 * running 0 * - - *\n"));
+        let rest = "more-worker mail web-1 * running 0 * - - *\nworker mail web-2 * running 0 * - - *\n";
+        let text = String::from_iter(first) + rest;
+        assert_eq!(check_text("state-more-workers", Growth::Lines, &text, |text| Some(read(text))), text);
     }
 }
