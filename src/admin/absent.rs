@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
-use scrimp_model::app::App;
 use scrimp_model::member::{Member, MemberState, Role, Roster};
 use scrimp_model::name::{AppName, NodeName};
 use scrimp_model::pool::{Pools, Route};
@@ -78,7 +77,7 @@ impl AwaitedNodes {
 
 /// Returns the routes that have expired because scrimp was stopped on their machines. A machine stays in the roster for
 /// an hour, so such an outage is shown for as long as that of a crashed machine. A restart of this balancer does not
-/// shorten that.
+/// shorten that. Most HTTP routes do not expire within that hour.
 pub(crate) fn stopped_routes<'a>(
     roster: &Roster,
     pools: &'a Pools,
@@ -92,20 +91,9 @@ pub(crate) fn stopped_routes<'a>(
             return awaited.may_lack_stopped && route.has_ended_recently(now);
         }
 
-        let has_stopped_it = |member: &&Member| member.state == MemberState::Left && !has_moved(member, route);
-        known.iter().any(has_stopped_it) && !known.iter().any(|member| member.is_running())
+        known.iter().any(|member| member.state == MemberState::Left) && !known.iter().any(|member| member.is_running())
     };
     pools.expired.iter().filter(is_stopped).collect()
-}
-
-/// Whether the last offer of `member` has the application of `route`, but only at other addresses.
-fn has_moved(member: &Member, route: &Route) -> bool {
-    let has_route = |app: &App| {
-        let has_host = route.domain.as_ref().map_or(app.domains.is_empty(), |domain| app.domains.contains(domain));
-        app.name == route.pool.app && app.listen == route.listen && has_host && app.paths.contains(&route.path)
-    };
-    let mut apps = member.offer.iter().flat_map(|offer| &offer.apps);
-    offers(member, &route.pool.app) && !apps.any(|(app, _)| has_route(app))
 }
 
 /// Returns the last run of each machine. If a balancer and a backend share a name, returns the backend.

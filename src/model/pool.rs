@@ -435,8 +435,8 @@ pub struct Pools {
     pub ports: BTreeMap<(Port, IpProtocol), PortRoutes>,
     /// All routes, sorted by port, host and path.
     pub routes: Vec<Route>,
-    /// The routes that have ended although the user has not deleted them. They get no requests. They only tell that a site
-    /// still has an outage if just its drained machines return.
+    /// The routes that have ended although the user has neither deleted nor changed them. They get no requests. They only
+    /// tell that a site is stopped, or still has an outage if just its drained machines return.
     pub expired: Vec<Route>,
     /// The routes that have `clients`, `users` or `auth`, even if no member offers them. Balancers share and save them.
     pub protections: Protections,

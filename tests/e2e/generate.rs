@@ -277,7 +277,7 @@ fn leaving_backend_causes_no_failed_request() {
     backends[0].node.end();
     place.await_served(&lb, "site.example", &["c"]);
     assert_eq!(load.end(), [""; 0]);
-    // When the last backend leaves, its route stays for a minute. Other routes do not change.
+    // When the last backend leaves, its route stays. Other routes do not change.
     backends[2].node.end();
     let text = place.await_text(&lb, "the last backend is removed", |text| !text.contains("# c\n"));
     assert!(text.contains("site.example") && text.contains("other.example"), "{text}");
@@ -286,19 +286,27 @@ fn leaving_backend_causes_no_failed_request() {
 
 #[test]
 #[ignore = "long: needs nginx, and waits for 60 s"]
-fn route_is_removed_a_minute_after_its_last_backend() {
+fn route_is_removed_a_minute_after_its_last_backend_is_back_without_it() {
     const ROUTE_KEPT: Duration = Duration::from_secs(60);
     let place = Place::new();
     let lb = place.balancer("lb");
     let (_other, mut a) = (place.backend("other", &["other.example"]), place.backend("a", &["site.example"]));
     place.await_served(&lb, "other.example", &["other"]);
     place.await_served(&lb, "site.example", &["a"]);
+    let mut stopped = place.backend("b", &["stopped.example"]);
+    place.await_served(&lb, "stopped.example", &["b"]);
+    stopped.node.end();
     let leaving = Instant::now();
     a.node.end();
+    let _back = place.cluster.start("backend", "a", "[[program]]\nname = 'jobs'\ncommand = ['sleep', '1000']", &[]);
     let without_route = || Some(place.text()).filter(|text| !text.contains("site.example"));
     let text = poll_slowly(ROUTE_KEPT + LIMIT, "the route is removed", || lb.log(), without_route);
     assert!(leaving.elapsed() >= ROUTE_KEPT, "the route is removed after {:?}", leaving.elapsed());
     assert!(!text.contains("# a\n") && text.contains("other.example"), "{text}");
+
+    // A site that has been stopped for even longer is an outage, for its visitors and in the status.
+    place.await_served(&lb, "stopped.example", &["503"]);
+    await_problem(&lb, &["stopped.example", "has no ready backend"]);
 }
 
 #[test]

@@ -21,7 +21,7 @@ use crate::member::{Member, MemberState, NodeId, Roster};
 use crate::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
 use crate::share::{KeyOwner, keep_fairly};
 
-/// How long an HTTP route stays without any member that offers it.
+/// How long an HTTP route stays once no member is expected back with it.
 const ROUTE_KEPT: Duration = Duration::from_secs(60);
 
 /// How long a route in maintenance stays without any member that offers it. Its machines may be switched off.
@@ -339,7 +339,7 @@ impl<'a> RouteBuilder<'a> {
     }
 
     /// Returns the known routes that have not stayed, and still miss a machine that the user has neither removed nor
-    /// drained.
+    /// drained. A route that all its machines have given up, as in a deploy with other domains, misses none.
     fn expired_routes(&self) -> Vec<Route> {
         let stayed: HashSet<RouteKey> = self.routes.iter().map(Route::key).collect();
         let ended = self.known.iter().filter(|(key, _)| !stayed.contains(*key)).map(|(_, route)| *route);
@@ -350,7 +350,8 @@ impl<'a> RouteBuilder<'a> {
 
         let remember = |route: &Route| {
             let nodes = &self.deletions.remaining_nodes(route) - &self.inputs.removed;
-            (!nodes.is_empty()).then(|| known::expired(route, nodes, self.now))
+            let is_missed = nodes.iter().any(|node| !self.deletions.has_moved(route, node));
+            is_missed.then(|| known::expired(route, nodes, self.now))
         };
         let mut expired: Vec<Route> = ended.filter(is_outage).filter_map(remember).collect();
 
@@ -582,7 +583,7 @@ impl<'a> RouteBuilder<'a> {
             let is_refused = |node| refused.contains(&(app, node));
             route.nodes.iter().any(|node| self.claimants.contains(&(app.clone(), node.clone())))
                 || route.pool.all_backends().any(|backend| is_refused(backend.node))
-                || (self.deletions.covers(route) && !self.has_broader_route(route))
+                || (self.deletions.covers(route) && !self.has_broader_route(route, route.listen))
                 || self.protections.is_opened(route)
         };
 
@@ -597,16 +598,24 @@ impl<'a> RouteBuilder<'a> {
         self.known.values().copied().filter(|route| !is_withdrawn(route) && may_stay(route)).collect()
     }
 
-    /// Whether one of the claimed routes would get the HTTP requests of `route` without it.
-    fn has_broader_route(&self, route: &Route) -> bool {
+    /// Whether one of the claimed routes at the port `listen` covers the host and the path of the HTTP `route`.
+    fn has_broader_route(&self, route: &Route, listen: Port) -> bool {
         let covers = |other: &Route| {
             let covers_host = match (&other.domain, &route.domain) {
                 (Some(broad), Some(narrow)) => broad.covers(narrow),
                 (broad, _) => broad.is_none(),
             };
-            other.listen == route.listen && covers_host && other.path.covers(route.path.as_str())
+            other.listen == listen && covers_host && other.path.covers(route.path.as_str())
         };
-        route.transport == Transport::Http && self.routes.iter().any(covers)
+        route.transport == Transport::Http && self.routes.iter().filter(|other| other.ends_at.is_none()).any(covers)
+    }
+
+    /// Whether one of the claimed routes would get the requests of `route` without it, also through automatic HTTPS.
+    fn has_successor(&self, route: &Route) -> bool {
+        let hosts = &self.inputs.secure_hosts;
+        let web_ports = [hosts.clear_port, hosts.tls_port];
+        let ports = if web_ports.contains(&route.listen) { &web_ports[..] } else { &[route.listen] };
+        ports.iter().any(|port| self.has_broader_route(route, *port))
     }
 
     /// Keeps the routes that no member claims any more ([`Self::orphans`]) for a while, without backends. Skips those
@@ -731,9 +740,13 @@ impl<'a> RouteBuilder<'a> {
             return;
         }
 
+        // A stopped site is an outage, and a 404 would tell search engines that it no longer exists. Only if another
+        // application would get its requests may its machines have been replaced, so that one need not wait as long.
+        let is_stopped_site = is_http && self.deletions.is_stopped(route, &nodes) && !self.has_successor(route);
+
         // Once no node is expected to return, only an HTTP route stays for a grace period, in which clients get status
         // 503. Drop a TCP or UDP route at once: a closed port tells its clients the same.
-        let ends_soon = nodes.iter().all(|node| accounted_for.contains(node));
+        let ends_soon = !is_stopped_site && nodes.iter().all(|node| accounted_for.contains(node));
         if ends_soon && !is_http {
             return;
         }

@@ -1,14 +1,15 @@
 //! Tells a deleted site from an outage.
 //!
 //! A route can vanish from a running node by accident: its container has crashed, or its file is lost. So a route
-//! counts as deleted only if its nodes say so, in [`Offer::deleted`](crate::app::Offer::deleted).
+//! counts as deleted only if its nodes say so, in [`Offer::deleted`].
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
+use super::protected::has_route;
 use super::{Pools, Protections, Route, internal_name};
 use crate::alert::Awaited;
-use crate::app::App;
+use crate::app::{App, Offer};
 use crate::member::{MemberState, Roster};
 use crate::name::{AppName, NodeName};
 
@@ -27,6 +28,8 @@ pub(super) struct Deletions<'a> {
     stopped: Vec<(&'a App, &'a NodeName)>,
     /// The applications from service discovery that this balancer has deleted from its own configuration.
     listed: HashSet<&'a AppName>,
+    /// The last offer of each node that has applications.
+    offers: HashMap<&'a NodeName, &'a Offer>,
 }
 
 impl<'a> Deletions<'a> {
@@ -35,8 +38,12 @@ impl<'a> Deletions<'a> {
         let mut by_node = HashSet::new();
         let mut still_offered = HashSet::new();
         let mut stopped = Vec::new();
+        let mut offers = HashMap::new();
         for member in roster.last_runs() {
             if let (Some(node), Some(offer)) = (&member.name, &member.offer) {
+                if !offer.apps.is_empty() {
+                    offers.insert(node, &**offer);
+                }
                 by_node.extend(offer.deleted.iter().map(|app| (app, node)));
 
                 let offered = offer.apps.iter().map(|(app, _)| (&app.name, node));
@@ -53,7 +60,7 @@ impl<'a> Deletions<'a> {
         let is_deleted_here = |app: &&AppName| own_offer.is_some_and(|offer| offer.deleted.contains(app));
         let listed = last.listed.iter().map(|listed| &listed.app.name).filter(is_deleted_here).collect();
 
-        Self { by_node, still_offered, stopped, listed }
+        Self { by_node, still_offered, stopped, listed, offers }
     }
 
     /// Whether `node` has deleted `app`.
@@ -71,6 +78,23 @@ impl<'a> Deletions<'a> {
         let app = &route.pool.app;
         let is_deleted_on_all_nodes = !route.nodes.is_empty() && route.nodes.iter().all(|node| self.has(app, node));
         (is_deleted_on_all_nodes && self.stopped_nodes(route).next().is_none()) || self.listed.contains(app)
+    }
+
+    /// Whether `node` offers the application of `route`, but only at other domains, paths or ports. During a deploy, the
+    /// new version counts.
+    pub(super) fn has_moved(&self, route: &Route, node: &NodeName) -> bool {
+        let Some(offer) = self.offers.get(node) else { return false };
+        let versions = || offer.apps.iter().filter(|(app, _)| app.name == route.pool.app);
+        let are_all_draining = versions().all(|(_, state)| state.is_draining());
+
+        let key = route.key();
+        let mut current = versions().filter(|(_, state)| are_all_draining || !state.is_draining()).peekable();
+        current.peek().is_some() && !current.any(|(app, _)| has_route(app, &key))
+    }
+
+    /// Whether one of `nodes` had `route` when it stopped, and so is expected back with it.
+    pub(super) fn is_stopped(&self, route: &Route, nodes: &BTreeSet<NodeName>) -> bool {
+        self.stopped_nodes(route).any(|node| nodes.contains(node) && !self.has_moved(route, node))
     }
 
     /// Returns the nodes that had the site of `route` when they stopped. The route lists them only if they were its last.

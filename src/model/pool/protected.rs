@@ -449,7 +449,7 @@ fn is_dropped(
 }
 
 /// Whether `app` asks for the route `key`, even if this balancer refuses it.
-fn has_route(app: &App, (listen, transport, domain, path): &RouteKey) -> bool {
+pub(super) fn has_route(app: &App, (listen, transport, domain, path): &RouteKey) -> bool {
     let has_host = domain.as_ref().map_or(app.domains.is_empty(), |domain| app.domains.contains(domain));
     let has_path = app.paths.iter().any(|own| own.trimmed() == *path);
     app.listen == *listen && app.protocol.transport() == *transport && has_host && has_path

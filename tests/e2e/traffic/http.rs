@@ -119,7 +119,7 @@ fn routes_by_host_and_path_follow_the_backends() {
     eventually("the killed backend's route has no backend", || body("shop.example.com", "/").0 == 503);
     assert_eq!(body("any.example.com", "/").0, 200);
     assert!(two.end().success());
-    // The route stays for a minute, because the backend may only be restarting.
+    // The route stays, because the backend is expected back.
     eventually("the stopped backend's route has no backend", || {
         http_get(listen, "any.example.com", "/").is_ok_and(|(status, _)| status == 503)
     });

@@ -219,3 +219,42 @@ fn newer_knowledge_wins_between_balancers() {
         }
     }
 }
+
+#[test]
+fn route_that_its_machine_has_given_up_is_not_remembered() {
+    let start = (Instant::now(), SystemTime::UNIX_EPOCH);
+    let old = app("shop", &["old.example", "shop.example"], "/");
+    let first = pools(&[node(1, &[old])]);
+
+    let changed = node(1, &[app("shop", &["shop.example"], "/")]);
+    let stopped = next(&next(&first, std::slice::from_ref(&changed)), &[changed.is(MemberState::Left)]);
+    let text = stopped.known_routes(start);
+    assert!(text.contains("shop.example") && !text.contains("old.example"), "{text}");
+
+    // An application that is merely missing may be lost by accident.
+    let missing = next(&first, &[node(1, &[])]);
+    let later = next_at(&missing, &[node(1, &[])], &PoolInputs::default(), start.0 + 2 * MINUTE);
+    assert_eq!(later.expired.len(), 2);
+}
+
+#[test]
+fn stopped_site_stays_for_an_hour_unless_another_application_would_get_its_requests() {
+    let now = Instant::now();
+    let inputs = PoolInputs::default();
+    let site = node(1, &[app("shop", &["shop.example"], "/"), app("api", &["shop.example"], "/api")]);
+    let first = next_at(&Pools::default(), std::slice::from_ref(&site), &inputs, now);
+    let off = site.with(AppState::Draining).is(MemberState::Left);
+    let stopped = next_at(&first, std::slice::from_ref(&off), &inputs, now);
+    let api_after = |last: &Pools, nodes: &[Node], minutes: u32| {
+        let next = next_at(last, nodes, &inputs, now);
+        served(&next_at(&next, nodes, &inputs, now + minutes * MINUTE), "shop.example", "/api")
+    };
+
+    let restarted = restart(&stopped.known_routes((now, SystemTime::UNIX_EPOCH)), now, Duration::ZERO);
+    for (last, nodes) in [(&stopped, std::slice::from_ref(&off)), (&restarted, &[])] {
+        assert_eq!([59, 60].map(|minutes| api_after(last, nodes, minutes)), ["api", "nobody"]);
+    }
+
+    assert_eq!(api_after(&stopped, &[node(1, &[])], 1), "nobody");
+    assert_eq!(api_after(&stopped, &[off, node(2, &[app("new", &["*.example"], "/")])], 1), "new 2");
+}
