@@ -43,6 +43,8 @@ struct Saved {
     saved_requests: Vec<FailedRequest>,
     #[serde(default, with = "wire::parts")]
     slow_requests: Vec<FailedRequest>,
+    #[serde(default, with = "wire::parts")]
+    rejected_requests: Vec<FailedRequest>,
 }
 
 impl Saved {
@@ -56,6 +58,8 @@ impl Saved {
             saved_requests: Vec<IgnoredAny>,
             #[serde(default)]
             slow_requests: Vec<IgnoredAny>,
+            #[serde(default)]
+            rejected_requests: Vec<IgnoredAny>,
         }
         #[derive(Deserialize)]
         struct Events {
@@ -67,6 +71,7 @@ impl Saved {
             && lists.failed_requests.len() == self.failed_requests.len()
             && lists.saved_requests.len() == self.saved_requests.len()
             && lists.slow_requests.len() == self.slow_requests.len()
+            && lists.rejected_requests.len() == self.rejected_requests.len()
     }
 }
 
@@ -91,15 +96,16 @@ impl Recorder {
             has_unsaved_traffic: AtomicBool::new(false),
         };
 
-        if let Some(Saved { history, mut events, failed_requests, saved_requests, slow_requests, .. }) = recorder.read()
-        {
+        if let Some(saved) = recorder.read() {
             if let Some(counters) = &recorder.sources.proxy_counters {
-                restore_requests(&counters.failed_requests, failed_requests);
-                restore_requests(&counters.saved_requests, saved_requests);
-                restore_requests(&counters.slow_requests, slow_requests);
+                restore_requests(&counters.failed_requests, saved.failed_requests);
+                restore_requests(&counters.saved_requests, saved.saved_requests);
+                restore_requests(&counters.slow_requests, saved.slow_requests);
+                restore_requests(&counters.rejected_requests, saved.rejected_requests);
             }
 
-            recorder.sources.history.lock().restore(history, SystemTime::now());
+            recorder.sources.history.lock().restore(saved.history, SystemTime::now());
+            let mut events = saved.events;
             events.events.push(start_event(&recorder.sources.node));
             recorder.sources.problems.events().restore(events, recorder.sources.node.is_upgrade);
         }
@@ -168,6 +174,7 @@ impl Recorder {
             failed_requests: counters.map_or_default(|counters| counters.failed_requests.list()),
             saved_requests: counters.map_or_default(|counters| counters.saved_requests.list()),
             slow_requests: counters.map_or_default(|counters| counters.slow_requests.list()),
+            rejected_requests: counters.map_or_default(|counters| counters.rejected_requests.list()),
         };
 
         if let Ok(text) = serde_json::to_string(&saved) {
@@ -181,7 +188,7 @@ impl Recorder {
 }
 
 /// Adds the `requests` of the state file to `list`.
-fn restore_requests(list: &FailedRequests, requests: Vec<FailedRequest>) {
+fn restore_requests<const KEPT: usize>(list: &FailedRequests<KEPT>, requests: Vec<FailedRequest>) {
     // The state file does not store the client addresses and keys of requests. Use a placeholder for the address, and
     // the backend's name for the key.
     for request in requests {

@@ -403,6 +403,7 @@ async fn errors(State(shared): Node) -> Response {
         errors: counters.failed_requests.list(),
         saved: counters.saved_requests.list(),
         slow: counters.slow_requests.list(),
+        rejected: counters.rejected_requests.list(),
     };
     Json(view).into_response()
 }

@@ -148,6 +148,7 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         errors: sources.proxy_counters.as_ref().map_or_default(|counters| counters.failed_requests.list()),
         saved: sources.proxy_counters.as_ref().map_or_default(|counters| counters.saved_requests.list()),
         slow: sources.proxy_counters.as_ref().map_or_default(|counters| counters.slow_requests.list()),
+        rejected: sources.proxy_counters.as_ref().map_or_default(|counters| counters.rejected_requests.list()),
         apps: apps(sources).apps,
         workers: workers(&roster),
         members: members(sources).members,
@@ -184,9 +185,11 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
     let pools = sources.pools.as_ref().map(Watched::get);
     let local = sources.local_apps.as_ref().map(Watched::get);
     let join = sources.join.get();
+    let uses = sources.uses.as_ref().map(Watched::get);
     let now = SystemTime::now();
     let context = Context {
         sources,
+        uses: uses.as_deref().map(Vec::as_slice),
         roster: &roster,
         pools: pools.as_deref(),
         local: local.as_deref(),
@@ -204,6 +207,7 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
 
     let mut entries = context.offered_apps();
     context.add_orphaned_routes(&mut entries);
+    context.add_absent_internal_apps(&mut entries);
 
     let apps = entries.into_iter().map(|(key, entry)| context.app(&key, entry)).collect();
     AppsView { apps, workers: workers(&roster) }
@@ -280,6 +284,8 @@ struct Context<'a> {
     pools: Option<&'a Pools>,
     local: Option<&'a Vec<LocalAppReport>>,
     join: &'a JoinReport,
+    /// Which nodes use which internal applications. `None` on a backend.
+    uses: Option<&'a [UseReport]>,
     refused: HashMap<(NodeId, &'a AppName), &'a str>,
     unreachable: Vec<Unreachable>,
     /// How this balancer uses each backend of its pools.
@@ -359,6 +365,34 @@ impl<'a> Context<'a> {
         }
     }
 
+    /// Adds the internal applications that no member offers now, if a node uses them, or if scrimp was stopped on their
+    /// machines without a drain.
+    fn add_absent_internal_apps(&self, entries: &mut BTreeMap<AppKey<'a>, AppEntry>) {
+        let Some(uses) = self.uses else { return };
+        let missed = uses.iter().filter(|report| report.state == Availability::NotOffered);
+        let mut absent: BTreeMap<&AppName, Vec<BackendView>> = missed.map(|report| (&report.app, Vec::new())).collect();
+
+        for member in self.roster.last_runs().filter(|member| member.state == MemberState::Left) {
+            let (Some(node), Some(offer)) = (&member.name, &member.offer) else { continue };
+            let internal = offer.apps.iter().map(|(app, _)| app).filter(|app| app.is_internal());
+            let kept = internal.filter(|app| !offer.deleted.contains(&app.name));
+            let is_missed = |app: &&App| !app.settings.stays_drained || absent.contains_key(&app.name);
+
+            for name in kept.filter(is_missed).map(|app| &app.name).collect::<BTreeSet<_>>() {
+                absent.entry(name).or_default().push(self.absent_backend(node, Some(member)));
+            }
+        }
+
+        for (key, _) in entries.iter().filter(|(key, _)| key.listen == INTERNAL_LISTEN) {
+            absent.remove(key.name);
+        }
+        for (name, backends) in absent {
+            let key =
+                AppKey { name, listen: INTERNAL_LISTEN, protocol: Protocol::Tcp, domains: Cow::default(), paths: &[] };
+            entries.insert(key, AppEntry { backends, clients: Vec::new() });
+        }
+    }
+
     /// Describes the machine `node`, which used to serve a route. `member` is its last run, if the roster has one.
     fn absent_backend(&self, node: &NodeName, member: Option<&Member>) -> BackendView {
         let (state, reason) = match member {
@@ -394,10 +428,7 @@ impl<'a> Context<'a> {
         let routes = || routes_of(self.pools, name, domains, paths);
 
         let is_internal = listen == INTERNAL_LISTEN;
-        let used_by = match &self.sources.uses {
-            Some(uses) if is_internal => Some(users_of(name, &uses.get())),
-            _ => None,
-        };
+        let used_by = self.uses.filter(|_| is_internal).map(|uses| users_of(name, uses));
         let domains_hidden = self.this_backend().is_some()
             && !is_internal
             && domains.is_empty()

@@ -477,6 +477,9 @@ pub struct OverviewView {
     pub saved: Vec<FailedRequest>,
     /// See [`ErrorsView::slow`].
     pub slow: Vec<FailedRequest>,
+    /// See [`ErrorsView::rejected`].
+    #[serde(default)]
+    pub rejected: Vec<FailedRequest>,
     /// The applications and their backends.
     pub apps: Vec<AppView>,
     /// See [`AppsView::workers`].
@@ -571,6 +574,9 @@ pub struct ErrorsView {
     pub saved: Vec<FailedRequest>,
     /// The last 100 slow requests: they took 1 s or more, and their response was not a server error.
     pub slow: Vec<FailedRequest>,
+    /// The last 500 requests that got an error from the balancer itself, such as 404 or 429, and are not in `errors`.
+    #[serde(default)]
+    pub rejected: Vec<FailedRequest>,
 }
 
 /// The response to `GET /v1/explain?url=URL`.

@@ -70,16 +70,18 @@ pub(super) async fn errors(args: &args::Errors) -> Result<(), ExitReason> {
         view.errors.retain(|request| request.id == *id);
         view.saved.retain(|request| request.id == *id);
         view.slow.retain(|request| request.id == *id);
+        view.rejected.retain(|request| request.id == *id);
 
-        if view.errors.is_empty() && view.saved.is_empty() && view.slow.is_empty() {
-            let message = "this id is not among the last 100 failed or slow requests of this balancer";
+        if [&view.errors, &view.saved, &view.slow, &view.rejected].into_iter().all(Vec::is_empty) {
+            let message = "this id is not among the last 100 failed or slow requests of this balancer, \
+                           or its last 500 rejected ones";
             let has_others = node.status().await.is_ok_and(|status| status.balancers.len() > 1);
             let hint = if has_others { ": ask the other balancers" } else { "" };
             return Err(anyhow::anyhow!("{message}{hint}").into());
         }
     }
 
-    show(&args.show, &view, |view| table::errors(view, columns()))
+    show(&args.show, &view, |view| table::errors(view, args.id.is_some(), columns()))
 }
 
 pub(super) async fn reload(args: &args::Client) -> Result<(), ExitReason> {

@@ -480,8 +480,15 @@ fn backends(backends: &[BackendView], now: SystemTime, width: usize) -> String {
 
 /// Formats the output of `scrimp errors`.
 #[must_use]
-pub fn errors(view: &ErrorsView, width: usize) -> String {
+pub fn errors(view: &ErrorsView, is_search: bool, width: usize) -> String {
     let mut text = String::new();
+
+    // Most rejected requests come from scanners, so print them only in a search for an id.
+    if is_search && !view.rejected.is_empty() {
+        text += "rejected requests, to which the balancer itself has responded:\n";
+        text += &request_table(&view.rejected, width);
+        text += "\n";
+    }
 
     // Print the failed requests last, so that they stay on the screen if the output scrolls.
     if !view.slow.is_empty() {
@@ -511,7 +518,7 @@ fn request_table(requests: &[FailedRequest], width: usize) -> String {
     table.row(["TIME", "APP", "STATUS", "BACKEND", "DURATION", "ID", "REQUEST"]);
     for request in requests {
         let note = match request.outcome {
-            RequestOutcome::Failed | RequestOutcome::Slow => "",
+            RequestOutcome::Failed | RequestOutcome::Slow | RequestOutcome::Rejected => "",
             RequestOutcome::Incomplete => " (incomplete response)",
             RequestOutcome::SavedByRetry => " (saved by a retry)",
             RequestOutcome::SavedByOldProgram => " (saved by the old program)",

@@ -312,6 +312,7 @@ Examples:
 A request has failed if it got a status of 500 or more. Status 499 means that its client gave up
 after 2 s without a response. The id is on the error page, and in the header X-Request-Id.
 A request is slow if it has waited 1 s or more for its response.
+A REQUEST-ID also finds the balancer's own errors, such as 404 for an unknown host, 413 or 429.
 
 Exit status: 1 if this balancer does not have the REQUEST-ID. Another balancer may have it.")]
     Errors(Errors),

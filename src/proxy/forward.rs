@@ -322,11 +322,16 @@ fn page_response(client: &Client, request: &Request, page: Page) -> Box<OwnRespo
 }
 
 /// Completes a response that the proxy itself has produced: adds the request id and applies the response rules. If one
-/// of the application's rules has produced the response, records that rule in the request log.
+/// of the application's rules has produced the response, records that rule in the request log. Lists an
+/// error, so that its id can be found.
 fn finish_own_response(client: &Client, request: &mut Request, response: &mut OwnResponse) {
     response.headers.set(REQUEST_ID, request.id().to_owned());
 
     let pool = if response.is_unrecorded { None } else { route::current_pool(client, request) };
+    if response.status >= 400 && !response.is_unrecorded {
+        client.list_rejected(request, pool.as_deref(), response.status);
+    }
+
     // If a balancer-wide rule, such as the redirect to HTTPS, has produced the response, the application's rules have
     // not been looked up yet, so do that now.
     let rules = match request.rules.take() {

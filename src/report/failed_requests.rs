@@ -1,7 +1,7 @@
 //! The last failed requests of a balancer, for `scrimp errors` and the status page. This module does no I/O.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 
 use parking_lot::Mutex;
@@ -10,9 +10,6 @@ use scrimp_model::name::{AppName, NodeName};
 use scrimp_model::share::{Owner, Shares};
 use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
-
-/// The number of requests that are kept.
-const KEPT: usize = 100;
 
 /// The status recorded for a request that its client has aborted, as in nginx's log.
 pub const ABANDONED: u16 = 499;
@@ -33,6 +30,8 @@ pub enum RequestOutcome {
     SavedByOldProgram,
     /// The response had no server error, but began after 1 s or more.
     Slow,
+    /// The balancer itself responded with an error although no backend had failed, as for an unknown host or by a rule.
+    Rejected,
 }
 
 /// A request that was slow or failed, for its client or only at one backend.
@@ -61,23 +60,32 @@ pub struct FailedRequest {
     pub id: String,
 }
 
-/// The last 100 failed requests. When the list is full, the owner with the most entries loses one, taken from its
+/// The last `KEPT` failed requests. When the list is full, the owner with the most entries loses one, taken from its
 /// client with the most entries. So no key, site or client can evict all others.
 #[derive(Debug, Default)]
-pub struct FailedRequests(Mutex<Table>);
+pub struct FailedRequests<const KEPT: usize = 100>(Mutex<Table>);
 
 /// The requests of one client with their sequence numbers, the oldest first. Never empty.
 type OfClient = VecDeque<(u64, FailedRequest)>;
 
 #[derive(Debug, Default)]
 struct Table {
-    owners: BTreeMap<Owner, BTreeMap<ClientBucket, OfClient>>,
+    owners: BTreeMap<Owner, OfOwner>,
     shares: Shares,
     /// The number of requests that were ever added.
     added: u64,
 }
 
-impl FailedRequests {
+/// The requests of one owner. Never empty.
+#[derive(Debug, Default)]
+struct OfOwner {
+    clients: BTreeMap<ClientBucket, OfClient>,
+    /// The clients by their number of requests, and then by the age of their oldest. The last one loses next. With this
+    /// index, a flood of requests causes no search through all clients.
+    ranking: BTreeSet<(usize, Reverse<u64>, ClientBucket)>,
+}
+
+impl<const KEPT: usize> FailedRequests<KEPT> {
     /// Adds a request of `client` for a site of `owner`.
     pub fn add(&self, owner: Owner, client: IpAddr, request: FailedRequest) {
         let mut table = self.0.lock();
@@ -85,8 +93,8 @@ impl FailedRequests {
         let number = table.added;
 
         table.shares.add(owner, 1);
-        let clients = table.owners.entry(owner).or_default();
-        clients.entry(ClientBucket::of(client)).or_default().push_back((number, request));
+        let of_owner = table.owners.entry(owner).or_default();
+        of_owner.change(ClientBucket::of(client), |requests| requests.push_back((number, request)));
 
         if number > KEPT as u64 {
             table.make_room();
@@ -97,7 +105,7 @@ impl FailedRequests {
     #[must_use]
     pub fn list(&self) -> Vec<FailedRequest> {
         let mut numbered: Vec<_> =
-            self.0.lock().owners.values().flat_map(BTreeMap::values).flatten().cloned().collect();
+            self.0.lock().owners.values().flat_map(|owner| owner.clients.values()).flatten().cloned().collect();
         numbered.sort_by_key(|(number, _)| *number);
         numbered.into_iter().map(|(_, request)| request).collect()
     }
@@ -108,17 +116,31 @@ impl Table {
     /// client with the oldest request is chosen.
     fn make_room(&mut self) {
         let Some(owner) = self.shares.largest() else { return };
-        let Some(clients) = self.owners.get_mut(&owner) else { return };
+        let Some(of_owner) = self.owners.get_mut(&owner) else { return };
+        let Some(&(.., client)) = of_owner.ranking.last() else { return };
 
-        let oldest = |requests: &OfClient| Reverse(requests.front().map(|(number, _)| *number));
-        let Some(requests) = clients.values_mut().max_by_key(|requests| (requests.len(), oldest(requests))) else {
-            return;
-        };
-        requests.pop_front();
+        of_owner.change(client, |requests| drop(requests.pop_front()));
         self.shares.subtract(owner, 1);
+        if of_owner.clients.is_empty() {
+            self.owners.remove(&owner);
+        }
+    }
+}
 
-        clients.retain(|_, requests| !requests.is_empty());
-        self.owners.retain(|_, clients| !clients.is_empty());
+impl OfOwner {
+    /// Applies `change` to the requests of `client`, and updates the ranking.
+    fn change(&mut self, client: ClientBucket, change: impl FnOnce(&mut OfClient)) {
+        let rank = |requests: &OfClient| Some((requests.len(), Reverse(requests.front()?.0), client));
+        let requests = self.clients.entry(client).or_default();
+        if let Some(old) = rank(requests) {
+            self.ranking.remove(&old);
+        }
+
+        change(requests);
+        self.ranking.extend(rank(requests));
+        if requests.is_empty() {
+            self.clients.remove(&client);
+        }
     }
 }
 

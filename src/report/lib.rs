@@ -231,6 +231,9 @@ pub struct ProxyCounters {
     pub saved_requests: failed_requests::FailedRequests,
     /// The last slow requests. They have their own list, so that they do not evict the requests that a client saw fail.
     pub slow_requests: failed_requests::FailedRequests,
+    /// The last requests that the balancer itself has rejected. Scanners cause many of these, so they have their own
+    /// list too, and a longer one.
+    pub rejected_requests: failed_requests::FailedRequests<500>,
     /// Attempts that were retried on another backend.
     pub retries: Counter,
     /// Failed connects to backends.

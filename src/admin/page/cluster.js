@@ -153,11 +153,12 @@ function relatedError({ errors, backends }, state, now) {
   return state.label === "Degraded" ? recent.find(({ backend }) => troubledNodes.includes(backend)) : recent[0];
 }
 
-/** Returns the failed, saved and slow requests that contain `query`, ignoring case. The newest comes first. */
-function findRequests({ errors, saved, slow }, query) {
+/** Returns the failed, saved, slow and rejected requests that contain `query`, ignoring case. The newest comes first. */
+function findRequests({ errors, saved, slow, rejected }, query) {
   const matches = ({ id, app, method, host, path, status, backend }) =>
     present([id, app, method, host + path, status, backend]).join(" ").toLowerCase().includes(query.toLowerCase());
-  return [...errors, ...saved, ...slow].filter(matches).reverse().sort((a, b) => parseTime(b.at) - parseTime(a.at));
+  const all = [...errors, ...saved, ...slow, ...rejected];
+  return all.filter(matches).reverse().sort((a, b) => parseTime(b.at) - parseTime(a.at));
 }
 
 /** Returns where clients find a route, as "example.com/api" or "port 25". */

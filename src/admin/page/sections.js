@@ -8,6 +8,7 @@ const BARS = 30;
 /** The notes on listed requests, by their outcome. */
 const OUTCOMES = new Map(Object.entries({
   incomplete: "incomplete response", "saved-by-retry": "saved by a retry", "saved-by-old-program": "saved by the old program",
+  rejected: "rejected by the balancer",
 }));
 
 /** The names of the lists that the user has expanded. */
@@ -114,7 +115,7 @@ function searchResults(overview, query, now) {
   if (!requests.length) {
     const balancers = lastRuns(overview.members).filter((member) => member.role === "balancer" && isActive(member));
     const hint = balancers.length > 1 && " Each other balancer has its own list.";
-    return html("p", "card empty", "No match among the last 100 failed, saved and slow requests of this balancer.", hint);
+    return html("p", "card empty", "No match among the last failed, saved, slow and rejected requests of this balancer.", hint);
   }
 
   const [shown, button] = shorten("found", requests, SHORT.errors);

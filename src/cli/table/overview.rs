@@ -221,6 +221,7 @@ mod tests {
             errors: Vec::new(),
             saved: Vec::new(),
             slow: Vec::new(),
+            rejected: Vec::new(),
             workers: Vec::new(),
             problems: vec![ProblemView {
                 kind: "silent".into(),

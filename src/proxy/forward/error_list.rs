@@ -1,5 +1,5 @@
-//! Fills the lists of `scrimp errors`. A request is listed as failed if its client got an error, and as saved if a
-//! retry succeeded.
+//! Fills the lists of `scrimp errors`. A request is listed as failed if its client got a server error, and as saved if
+//! a retry succeeded. One that gets any other error from the proxy itself is listed as rejected.
 
 use std::time::SystemTime;
 
@@ -12,9 +12,6 @@ use scrimp_report::failed_requests::{FailedRequest, RequestOutcome};
 use crate::forward::attempt::{Attempt, FailedAttempt};
 use crate::forward::client::Client;
 use crate::http::request::Request;
-
-/// The application under which a request without a route is listed.
-const UNKNOWN_APP: &str = "unknown";
 
 fn entry(request: &Request, app: &AppName, backend: Option<&Backend>, status: u16) -> FailedRequest {
     let [method, host, path] = request.summary();
@@ -32,27 +29,51 @@ fn entry(request: &Request, app: &AppName, backend: Option<&Backend>, status: u1
     }
 }
 
+/// Returns the owner and the entry of a request that got no backend of `pool`. One without a route is listed under the
+/// application `unknown`.
+fn unserved(request: &Request, pool: Option<&Pool>, status: u16) -> Option<(Owner, FailedRequest)> {
+    Some(match pool {
+        Some(pool) => (pool.owner, entry(request, &pool.app, None, status)),
+        None => (Owner::default(), entry(request, &"unknown".parse().ok()?, None, status)),
+    })
+}
+
 impl Client {
+    fn add_failed(&self, request: &Request, owner: Owner, failed: FailedRequest) {
+        request.is_listed.set(true);
+        self.worker.shared.counters.failed_requests.add(owner, request.client, failed);
+    }
+
     /// Adds a request whose client got an error because of `backend` to the list of failed requests.
     #[cold]
     pub(super) fn list_failure(&self, request: &Request, backend: &Backend, status: u16) {
-        let failed = entry(request, &backend.app, Some(backend), status);
-        self.worker.shared.counters.failed_requests.add(backend.owner, request.client, failed);
+        self.add_failed(request, backend.owner, entry(request, &backend.app, Some(backend), status));
     }
 
     /// Like [`Client::list_failure`], for a request that got no backend of `pool`.
     #[cold]
     pub(crate) fn list_unserved(&self, request: &Request, pool: &Pool, status: u16) {
-        let failed = entry(request, &pool.app, None, status);
-        self.worker.shared.counters.failed_requests.add(pool.owner, request.client, failed);
+        self.add_failed(request, pool.owner, entry(request, &pool.app, None, status));
     }
 
     /// Like [`Client::list_failure`], for a request without a route, as while a new balancer waits for its routes.
     #[cold]
     pub(super) fn list_unrouted(&self, request: &Request, status: u16) {
-        let Ok(app) = UNKNOWN_APP.parse() else { return };
-        let failed = entry(request, &app, None, status);
-        self.worker.shared.counters.failed_requests.add(Owner::default(), request.client, failed);
+        if let Some((owner, failed)) = unserved(request, None, status) {
+            self.add_failed(request, owner, failed);
+        }
+    }
+
+    /// Adds a request that gets an error from the proxy itself to the list of rejected requests, so that its id can be
+    /// found. Does nothing if it is listed as failed. `pool` is that of its route.
+    #[cold]
+    pub(super) fn list_rejected(&self, request: &Request, pool: Option<&Pool>, status: u16) {
+        if !request.is_listed.get()
+            && let Some((owner, mut rejected)) = unserved(request, pool, status)
+        {
+            rejected.outcome = RequestOutcome::Rejected;
+            self.worker.shared.counters.rejected_requests.add(owner, request.client, rejected);
+        }
     }
 
     /// Records a request for `scrimp errors` whose response began with `status`, and then broke off.
@@ -61,7 +82,7 @@ impl Client {
         if status < 500 {
             let mut failed = entry(request, &backend.app, Some(backend), status);
             failed.outcome = RequestOutcome::Incomplete;
-            self.worker.shared.counters.failed_requests.add(backend.owner, request.client, failed);
+            self.add_failed(request, backend.owner, failed);
         }
     }
 }

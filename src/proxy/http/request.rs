@@ -6,6 +6,7 @@
 mod edit;
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::net::IpAddr;
 use std::ops::Range;
 use std::rc::Rc;
@@ -74,6 +75,8 @@ pub(crate) struct Request {
     /// Whether the request has failed on the old or the new program during `scrimp restart --watch`, and was retried on
     /// the other of the two: see `forward::fallback`.
     pub(crate) has_fallen_back: bool,
+    /// Whether the request is in the list of failed requests: see `forward::error_list`.
+    pub(crate) is_listed: Cell<bool>,
     /// Set if the request's first attempt is part of a traffic split, with which outlier detection compares the
     /// responses of a suspect backend with those of a reference backend.
     pub(crate) split: Option<Box<SplitRequest>>,
@@ -138,6 +141,7 @@ impl Request {
             is_retryable: is_idempotent && !head.length.has_body(),
             has_failed_over: false,
             has_fallen_back: false,
+            is_listed: Cell::new(false),
             split: None,
             seeks_file: false,
             needs_cookie: false,

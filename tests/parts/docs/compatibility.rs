@@ -279,6 +279,7 @@ fn format_of_the_admin_api_with_optional_fields() {
     check_json::<StatusView>("status-optional.json");
     check_json::<MembersView>("members-optional.json");
     check_json::<AppsView>("apps-optional.json");
+    check_json::<ErrorsView>("errors-rejected.json");
 }
 
 /// Returns the `settings` that `/v1/apps` has for the applications of [`SETTINGS_SAMPLE`], merged into one object.

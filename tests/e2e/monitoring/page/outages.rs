@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use support::browser::Browser;
 use support::node::http_get;
-use support::{Origin, Site, eventually, ok};
+use support::{Origin, Site, eventually, free_port, ok, require};
 
 use super::{FAILURE, GREEN, RED, shop};
 
@@ -56,7 +56,7 @@ fn stopped_application_gets_a_red_row_at_the_top() {
     page.audit("stopped", &[320]);
 }
 
-/// The route of a TCP application expires at once, and that of an HTTP application after a minute.
+/// The route of a stopped TCP application expires at once.
 #[test]
 fn stopped_application_is_shown_after_its_route_has_expired() {
     let (mut site, origin) = (Site::with_page(""), Origin::line("hello"));
@@ -73,6 +73,125 @@ fn stopped_application_is_shown_after_its_route_has_expired() {
 
     let _replacement = site.backend("web-2", &app);
     site.lb.wait_no_problem();
+}
+
+#[test]
+fn dropped_domain_is_no_outage_after_a_stop_and_a_restart() {
+    let (mut site, origin) = (Site::with_page("hold = '0s'"), Origin::named("web"));
+    let app = format!("[[app]]\nname = 'web'\nport = {}\nlisten = {}\n", origin.port(), site.listen.port());
+    let mut backend = site.cluster.start("backend", "web-1", &format!("{app}domains = ['old.example']"), &[]);
+    site.lb.wait_ready_backends("web", 1);
+
+    fs::write(&backend.config, format!("{app}domains = ['shop.example']")).unwrap();
+    backend.expect("reload", 0, &[]);
+    site.lb.wait_json("/v1/apps", "the domain is dropped", |apps| !apps.to_string().contains("old.example"));
+    site.lb.wait_ready_backends("web", 1);
+    backend.end();
+    restart(&mut site, || ());
+
+    site.lb.wait_problem(&["shop.example", "has no ready backend"]);
+    let shown = site.lb.problems() + &site.lb.command("apps").1;
+    assert!(!shown.contains("old.example"), "{shown}");
+    site.ask(1, "/", 503);
+    assert_eq!(http_get(site.listen, "old.example", "/").unwrap().0, 404);
+}
+
+#[test]
+#[ignore = "interop: needs Chromium and Node.js"]
+fn stopped_database_keeps_its_row() {
+    let (mut site, origin) = (Site::with_page(""), Origin::line("db"));
+    let offer = format!("[[app]]\nname = 'db'\nprotocol = 'tcp'\nport = {}\ninternal = true\n", origin.port());
+    let key = site.cluster.key_with("db-1", "--offer db");
+    let mut database = site.cluster.start("backend", "db-1", &offer, &["--key", &key]);
+    site.lb.wait_ready_backends("db", 1);
+    let page = Browser::open(&site.lb.page_url());
+    page.wait_text("#app-db summary", "Healthy");
+
+    database.end();
+    page.wait_text("#app-db", "scrimp was stopped there");
+    page.wait_text("#app-db summary", "db internal on db-1 No backend is ready");
+    page.wait_text(RED, "db has no ready backend");
+    site.lb.expect("apps", 0, &["db: internal", "db-1: scrimp was stopped there"]);
+
+    // A restarted balancer does not know the stopped machine, but it knows who needs the database.
+    let uses = format!("[[use]]\napp = 'db'\nport = {}\n", free_port());
+    let _user = site.cluster.start("backend", "web-1", &uses, &["--key", &site.cluster.key_with("web-1", "--use db")]);
+    restart(&mut site, || ());
+    site.lb.wait_problem(&["no machine offers db"]);
+    let page = Browser::open(&site.lb.page_url());
+    page.wait_text("#app-db", "Internal, used by web-1");
+    page.wait_text("#app-db summary", "No backend is ready");
+    page.audit("database", &[1280, 320]);
+
+    let _database = site.cluster.start("backend", "db-1", &offer, &["--key", &key]);
+    page.wait_text("#app-db summary", "db internal on db-1 Healthy");
+}
+
+#[test]
+#[ignore = "interop: needs the first release"]
+fn balancer_of_the_first_release_misses_no_worker_that_it_cannot_see() {
+    let mut site = Site::new("");
+    let worker = |name: &str| format!("[[program]]\nname = '{name}'\ncommand = ['sleep', '1000']\n");
+    let jobs: String = (0..34).map(|number| worker(&format!("job-{number:02}"))).collect();
+    let _jobs = site.cluster.start("backend", "web-1", &jobs, &[]);
+    let mut mail = site.cluster.start("backend", "web-2", &worker("mail"), &[]);
+    site.lb.wait_json("/v1/apps", "all workers run", |apps| apps["workers"][34].is_object());
+    mail.end();
+    site.lb.wait_problem(&["no machine runs the worker mail"]);
+
+    // The old balancer can learn of the lost worker only from the list that has the others too.
+    site.cluster.program = require::tool("first-release/scrimp");
+    let old = site.cluster.balancer("old", "");
+    old.wait_problem(&["no machine runs the worker mail"]);
+    old.wait_json("/v1/status", "no job is missed", |status| !status["problems"].to_string().contains("job-"));
+}
+
+#[test]
+#[ignore = "interop: needs Chromium and Node.js"]
+fn id_of_each_own_error_is_found_after_a_flood() {
+    let mut site = Site::with_page("");
+    let origin =
+        Origin::http(|request| Some(if request.line.contains("/cart") { FAILURE.to_vec() } else { ok("web") }));
+    let rules = ",max-body=1KB,rule=/staff,clients=192.0.2.1,rule=/login,rate=1/h,rule=/closed,respond=503";
+    let _backend = site.backend("web-1", shop(origin.port()) + rules);
+    site.lb.wait_ready_backends("web", 1);
+    site.ask(1, "/login", 200);
+
+    let upload = format!("content-length: 2000\r\n\r\n{}", "x".repeat(2000));
+    let requests = [
+        (500, "GET", "shop.example", "/cart", "\r\n"),
+        (404, "GET", "typo.example", "/", "\r\n"),
+        (400, "GET", "shop.example", "/staff/../a", "\r\n"),
+        (403, "GET", "shop.example", "/staff", "\r\n"),
+        (413, "POST", "shop.example", "/upload", &upload),
+        (429, "GET", "shop.example", "/login", "\r\n"),
+        (503, "GET", "shop.example", "/closed", "\r\n"),
+    ];
+    let seen = requests.map(|(status, method, host, path, rest)| {
+        let response = site.send(format!("{method} {path} HTTP/1.1\r\nhost: {host}\r\n{rest}")).response();
+        assert_eq!(response.status(), status, "{path}");
+        (response.field("x-request-id").unwrap().to_owned(), format!("{method} {host}{path} · status {status}"))
+    });
+
+    let mut scanner = site.connect([127, 0, 0, 2]);
+    for number in 0..1000 {
+        scanner.send(format!("GET /{number}.php HTTP/1.1\r\nhost: scan.example\r\n\r\n"));
+        assert_eq!(scanner.response().status(), 404);
+    }
+    drop(scanner);
+    restart(&mut site, || ());
+
+    let page = Browser::open(&site.lb.page_url());
+    for (id, request) in &seen {
+        page.fill("#search", id);
+        let found = page.wait_text("#found", request);
+        assert!(found.starts_with("1 matching request") && found.ends_with(id), "{found}");
+        site.lb.expect(&format!("errors {id}"), 0, &[id]);
+    }
+
+    let lists = site.lb.json("/v1/errors");
+    assert_eq!(["errors", "rejected"].map(|list| lists[list].as_array().unwrap().len()), [1, 500]);
+    assert!(!site.lb.command("errors").1.contains("scan.example"));
 }
 
 #[test]
@@ -145,6 +264,7 @@ fn request_in_a_maintenance_is_counted_and_found() {
     let id = text.split_whitespace().last().unwrap();
     site.ask(30, "/", 503);
     site.lb.expect(&format!("errors {id}"), 0, &["/cart", " 503 "]);
+    assert_eq!(site.lb.json("/v1/errors")["rejected"], json!([]));
     site.lb.wait_json("/v1/overview", "the requests are counted", |overview| counted_requests(overview) >= 31);
     assert_eq!((title.as_str(), is_dark), ("Error 503: This site is down for maintenance.", true));
 
