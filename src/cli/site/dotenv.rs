@@ -21,13 +21,14 @@ pub(super) type Variables = BTreeMap<String, String>;
 #[derive(Debug, Default)]
 pub(super) struct Dotenv {
     pub(super) variables: Variables,
-    /// The variables whose value is not the text that their line shows.
-    pub(super) interpreted: BTreeMap<String, Interpreted>,
+    /// The variables whose value is not the text that their line shows, in the order of the file.
+    pub(super) interpreted: Vec<Interpreted>,
 }
 
 /// An assignment in which a comment, a reference or an escape has taken effect.
 #[derive(Debug)]
 pub(super) struct Interpreted {
+    pub(super) name: String,
     /// The number of its first line.
     pub(super) line: usize,
     /// The value that an `environment-file` would give, or `None` if it would refuse the line.
@@ -39,8 +40,8 @@ pub(super) struct Interpreted {
 pub(super) enum Refusal {
     #[error("expected NAME=value, with only letters, digits and _ in the name, and no digit first")]
     NoAssignment,
-    #[error("the line has a zero byte or a lone carriage return: save the file as UTF-8, with LF or CRLF line endings")]
-    ControlCharacter,
+    #[error("the line has a zero byte: save the file with the encoding UTF-8")]
+    ZeroByte,
     #[error("the quote that begins the value is never closed: add the closing quote")]
     OpenQuote,
     #[error("text follows the closing quote, or that quote is missing: put the whole value in one pair of quotes")]
@@ -48,7 +49,8 @@ pub(super) enum Refusal {
     #[error("a $ may be text or a reference: write NAME='pa$word' for text, or NAME=\"${{OTHER}}\" for a reference")]
     Dollar,
     #[error(
-        "a reference needs a variable that no earlier line sets: set it there, or write NAME='${{text}}' to keep the text"
+        "a ${{...}} may be text or a reference, and no earlier line sets its variable: write NAME='pa${{ss}}' for text. For \
+         a reference, add OTHER=value or OTHER= above this line"
     )]
     UnsetReference,
     #[error("a # may be text or a comment: write NAME='one #two' for text, or NAME=\"one\" # two for a comment")]
@@ -84,8 +86,8 @@ pub(super) fn parse(text: &str) -> Result<Dotenv, RefusedLine> {
     while let Some((line, number)) = lines.next() {
         let refuse = |refusal| RefusedLine { number, refusal };
         let trimmed = line.trim();
-        if trimmed.contains(['\0', '\r']) {
-            return Err(refuse(Refusal::ControlCharacter));
+        if trimmed.contains('\0') {
+            return Err(refuse(Refusal::ZeroByte));
         }
         if trimmed.is_empty() || trimmed.starts_with('#') {
             continue;
@@ -107,8 +109,9 @@ pub(super) fn parse(text: &str) -> Result<Dotenv, RefusedLine> {
                 .get(1..)
                 .is_some_and(|quoted| quoted.strip_prefix(&value).is_some_and(|rest| rest.starts_with(['"', '\'']))),
         };
+        dotenv.interpreted.retain(|earlier| earlier.name != name);
         if !is_verbatim {
-            dotenv.interpreted.insert(name.clone(), Interpreted { line: number, literal });
+            dotenv.interpreted.push(Interpreted { name: name.clone(), line: number, literal });
         }
         dotenv.variables.insert(name, value);
     }
@@ -206,8 +209,8 @@ impl Assignment {
         if is_obvious_comment { Ok(()) } else { Err(Refusal::Hash) }
     }
 
-    /// Fails for `$NAME` and `$$`, which Laravel keeps and Docker Compose replaces. Also fails for a `${NAME}` that
-    /// would vanish, because no earlier line sets it.
+    /// Fails for `$NAME` and `$$`, which Laravel keeps and Docker Compose replaces. Also fails for a reference to a
+    /// variable that no earlier line sets, because it may be a part of a password, unless it is an obvious default.
     fn check_references(&self, earlier: &Variables) -> Result<(), Refusal> {
         let without_escaped_dollars = self.source.replace(r"\\", "-").replace(r"\$", "-");
         let text = load(&without_escaped_dollars, None)?;
@@ -221,16 +224,25 @@ impl Assignment {
                 return Err(Refusal::Dollar);
             }
 
-            // A reference with an operator, as in `${NAME:-default}`, says itself what an unset variable means.
-            let Some((reference, _)) = rest.strip_prefix('{').and_then(|rest| rest.split_once('}')) else { continue };
-            let has_operator = reference.contains(['-', '+', '?']);
-            if !has_operator && !earlier.contains_key(reference) {
+            let Some((reference, after)) = rest.strip_prefix('{').and_then(|rest| rest.split_once('}')) else {
+                continue;
+            };
+            let name = reference.split([':', '-', '+', '?']).next().unwrap_or_default();
+            if !earlier.contains_key(name) && !is_obvious_default(&text[..at], reference, after) {
                 return Err(Refusal::UnsetReference);
             }
         }
 
         Ok(())
     }
+}
+
+/// Returns whether `${reference}` has the form that templates use: `${NAME:-default}` with a name in capitals, and not
+/// inside a word.
+fn is_obvious_default(before: &str, reference: &str, after: &str) -> bool {
+    let is_in_capitals = |name: &str| name.chars().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_');
+    let is_in_word = before.ends_with(char::is_alphanumeric) || after.starts_with(char::is_alphanumeric);
+    !is_in_word && reference.split_once(":-").is_some_and(|(name, _)| is_in_capitals(name))
 }
 
 /// Reads one line as an `environment-file` does. Returns `None` if it is invalid there.
@@ -248,7 +260,7 @@ fn load(source: &str, variables: Option<&Variables>) -> Result<String, Refusal> 
     match loader.substitution(variables.is_some()).substitutions(mentioned).load() {
         Ok(mut loaded) => loaded.remove(NAME).ok_or(Refusal::NoAssignment),
         Err(Error::Parse(error, _)) => Err(match error.kind() {
-            ParseErrorKind::InvalidValueCharacter(_) => Refusal::ControlCharacter,
+            ParseErrorKind::InvalidValueCharacter(_) => Refusal::ZeroByte,
             ParseErrorKind::UnterminatedQuote(_) => Refusal::OpenQuote,
             ParseErrorKind::TrailingCharacters => Refusal::TextAfterQuote,
             ParseErrorKind::UnterminatedSubstitution | ParseErrorKind::InvalidSubstitution => Refusal::Dollar,

@@ -60,14 +60,15 @@ impl GivenVariables {
     /// the lines whose new value is not the text that is written there. Fails if the site uses that very text now.
     pub(super) fn replacement_for(self, stored: Option<&str>) -> anyhow::Result<Option<String>> {
         let Dotenv { variables, interpreted } = &self.dotenv;
+        let has_hidden_line = stored.and_then(text::hidden_line_ending).is_some();
         let stored = stored.and_then(|text| parse_variables(text).ok()).map(Variables::from_iter);
-        if stored.as_ref() == Some(variables) {
+        if stored.as_ref() == Some(variables) && !has_hidden_line {
             return Ok(None);
         }
 
         let stored = stored.unwrap_or_default();
-        let changed = interpreted.iter().filter(|(name, _)| stored.get(*name) != variables.get(*name));
-        for (name, Interpreted { line, literal }) in changed {
+        let changed = interpreted.iter().filter(|Interpreted { name, .. }| stored.get(name) != variables.get(name));
+        for Interpreted { name, line, literal } in changed {
             ensure!(
                 literal.is_none() || literal.as_ref() != stored.get(name),
                 "--set-environment: {}, line {line}: {name} would change, because the site now uses this line's comment, \

@@ -13,6 +13,8 @@ fn value(text: &str) -> Result<String, Refusal> {
 fn usual_syntax_is_read() {
     for (text, expected) in [
         ("export A = two words ", "two words"),
+        ("export\tA=a", "a"),
+        ("A=a${B:+c}${B-d}", "acb"),
         ("A=false  # true in development", "false"),
         ("A= # none", ""),
         ("A=\"v\" # say \"hi\"", "v"),
@@ -29,6 +31,8 @@ fn usual_syntax_is_read() {
         ("A=1\nA=2", "2"),
         // The refusals suggest these forms.
         ("A='one #two'", "one #two"),
+        ("A='ab${x+y}cd'", "ab${x+y}cd"),
+        ("C=\nA=v${C:-1}", "v1"),
         (r"A='one\ntwo'", r"one\ntwo"),
         (r#"A="one\ntwo\$B" # escaped"#, "one\ntwo$B"),
         (r#"A="it\\'s" # escaped"#, r"it\'s"),
@@ -47,6 +51,16 @@ fn ambiguous_or_invalid_assignment_is_refused() {
         ("A=pa${ss", Refusal::Dollar),
         ("A=${PATH}", Refusal::UnsetReference),
         ("A=${C:?}", Refusal::UnsetReference),
+        ("A=ab${x+y}cd", Refusal::UnsetReference),
+        ("A=${X+y}", Refusal::UnsetReference),
+        ("A=${X:+y}", Refusal::UnsetReference),
+        ("A=${X-y}", Refusal::UnsetReference),
+        ("A=${X?y}", Refusal::UnsetReference),
+        ("A=${x:-y}", Refusal::UnsetReference),
+        ("A=ab${X:-y}", Refusal::UnsetReference),
+        ("A=\"${X:-y}cd\" # note", Refusal::UnsetReference),
+        ("A=${C:-${x+y}}", Refusal::UnsetReference),
+        ("export\tA=pass #word", Refusal::Hash),
         ("A=pass #word", Refusal::Hash),
         ("A=# word", Refusal::Hash),
         ("A=\"pa\"#ss\"", Refusal::Hash),
@@ -59,13 +73,19 @@ fn ambiguous_or_invalid_assignment_is_refused() {
         ("A=\"one\nC=\"c\"", Refusal::TextAfterQuote),
         ("A", Refusal::NoAssignment),
         ("1.A=a", Refusal::NoAssignment),
-        ("# note\rA=a", Refusal::ControlCharacter),
+        ("A=a\0", Refusal::ZeroByte),
         (format!("A={}{}", "${C:-".repeat(9000), "}".repeat(9000)).as_str(), Refusal::TooLarge),
     ] {
         assert_eq!(parse(&format!("B=b\n\n{text}")).unwrap_err(), RefusedLine { number: 3, refusal }, "{text}");
     }
 
     assert_eq!(value(&"B=${B}${B}\n".repeat(64)), Err(Refusal::TooLarge));
+}
+
+#[test]
+fn interpreted_lines_are_listed_in_order_unless_overridden() {
+    let parsed = parse("Z=1 # a\nM=1 # b\nA=1 # c\nM=2\nexport\tB=1").unwrap();
+    assert_eq!(parsed.interpreted.iter().map(|interpreted| interpreted.line).collect::<Vec<_>>(), [1, 3]);
 }
 
 /// The `.json` files have the values that phpdotenv, Ruby's dotenv and Docker Compose give.
@@ -127,8 +147,19 @@ proptest! {
     }
 
     #[test]
+    fn password_is_kept_or_refused(password in r"[a-z1]{1,2}([#$]|\$\{[xX1]:?[-+?=]?y?\}|[a-z1{}+?:-]){1,4}[a-z1]") {
+        // Only a default between two punctuation marks counts as a reference.
+        prop_assume!(!password.contains("${X:-"));
+        if let Ok(value) = value(&format!("A={password}")) {
+            prop_assert_eq!(&value, &password);
+        }
+        prop_assert_eq!(value(&format!("A='{password}'")), Ok(password));
+    }
+
+    #[test]
     fn stored_value_is_read_back(value in r#"([a #$\\'"\n\r\tü\x{85}]| # JSON){0,8}"#) {
         let stored = format_variables([("A", value.as_str())]);
+        prop_assert_eq!(scrimp_sys::text::hidden_line_ending(&stored), None);
         prop_assert_eq!(parse_variables(&stored), Ok(vec![("A".to_owned(), value)]));
     }
 
