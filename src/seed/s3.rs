@@ -1,6 +1,7 @@
 //! An S3 bucket as a seed store, at Amazon or at a compatible service.
 
 mod bucket;
+mod credentials_file;
 mod errors;
 mod link;
 

@@ -150,6 +150,8 @@ fn paths_are_opened_in_one_place() {
         "supervisor/process/environment.rs",
         // Whoever can replace the socket of a container engine can start any container anyway.
         "sys/http_client.rs",
+        // Whoever can replace this file can run any command as the node anyway, with `credential_process`.
+        "seed/s3/credentials_file.rs",
         // Commands run with the permissions of the user who gives them the path.
         "cli/",
         // `scrimp php` has only the permissions of the site.

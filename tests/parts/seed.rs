@@ -5,6 +5,7 @@ mod idle;
 use std::fs;
 use std::future::Future;
 use std::net::SocketAddr;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
@@ -193,6 +194,45 @@ async fn corrected_credentials_work_without_restart() {
     let admin = fs::read_to_string(server.credentials("admin")).unwrap();
     fs::write(&file, format!("\u{feff}{}", admin.replace('\n', "\r\n"))).unwrap();
     store.publish(&object("lb-1", 1)).await.unwrap();
+}
+
+#[tokio::test]
+async fn credentials_are_read_behind_a_link_in_a_shared_directory() {
+    let server = Origin::http(|_| Some(b"HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\n\r\n".to_vec()));
+    let (file, shared) = (credentials_file(), tempfile::tempdir().unwrap());
+    fs::set_permissions(shared.path(), fs::Permissions::from_mode(0o775)).unwrap();
+    let link = shared.path().join("keys");
+    symlink(file.path(), &link).unwrap();
+
+    let error = open(&s3_url_at(server.address, &link)).list().await.unwrap_err();
+    assert_eq!(error.kind, SeedErrorKind::Forbidden, "{error}");
+}
+
+#[tokio::test]
+async fn faulty_credentials_file_is_explained_without_its_content() {
+    let server = Origin::http(|_| Some(b"HTTP/1.1 500 Not reached\r\ncontent-length: 0\r\n\r\n".to_vec()));
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("keys");
+    let explains = async |cause: &str| {
+        let store = open(&s3_url_at(server.address, &file));
+        let said = tokio::time::timeout(PATIENCE, store.list()).await.unwrap().unwrap_err().to_string();
+        assert!(said.contains(cause) && said.contains(file.to_str().unwrap()), "{said}");
+        assert!(!said.contains("hush") && !said.contains("exists") && said.matches("What to do").count() < 2, "{said}");
+    };
+
+    for (content, cause) in [
+        (&b"[default]\raws_access_key_id = a\raws_secret_access_key hush\r"[..], "line 3: Expected an '=' sign"),
+        (b"\naws_secret_access_key = hush\n", "line 2: Expected a profile definition"),
+        (b"[default]\naws_secret_access_key = hush\xe9\n", "line 2 is not UTF-8"),
+        (b"[default]\naws_secret_access_key = hush\n", "aws_access_key_id"),
+    ] {
+        fs::write(&file, content).unwrap();
+        explains(cause).await;
+    }
+
+    fs::remove_file(&file).unwrap();
+    rustix::fs::mkfifoat(rustix::fs::CWD, &file, rustix::fs::Mode::RWXU).unwrap();
+    explains("not a regular file").await;
 }
 
 #[tokio::test]

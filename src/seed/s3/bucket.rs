@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aws_config::default_provider::credentials::DefaultCredentialsChain;
-use aws_config::profile::ProfileFileCredentialsProvider;
 use aws_config::provider_config::ProviderConfig;
 use aws_config::{BehaviorVersion, Region, SdkConfig, imds};
 use aws_sdk_s3::Client;
@@ -21,9 +20,10 @@ use aws_sdk_s3::primitives::ByteStream;
 use aws_sdk_s3::types::Object;
 use aws_types::service_config::ServiceConfigKey;
 use scrimp_model::Failure;
+use scrimp_sys::http_client;
 use scrimp_sys::tls_client::Trust;
-use scrimp_sys::{http_client, paths, text};
 
+use super::credentials_file;
 use super::errors::Location;
 use super::link::Link;
 use crate::{RETRY_HINT, S3Url, SeedError, SeedErrorKind};
@@ -36,9 +36,6 @@ const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The default region for signing requests to an S3-compatible store. Most accept Amazon's original region.
 const COMPATIBLE_REGION: &str = "us-east-1";
-
-/// Maximum size of the file in `credentials=`, which may have many profiles.
-const CREDENTIALS_BYTES_MAX: u64 = 1 << 20;
 
 /// An S3 bucket, with the client that accesses it.
 #[derive(Debug)]
@@ -213,10 +210,9 @@ async fn credentials(
 ) -> Result<SharedCredentialsProvider, SeedError> {
     let url = &location.url;
     if let Some(file) = &url.credentials {
-        let content = paths::read_async(file, CREDENTIALS_BYTES_MAX).await.and_then(|bytes| Ok(text::decode(&bytes)?));
-        let content = content.map_err(|error| location.unreadable_credentials(&error))?;
-        let profile = url.profile.as_deref().unwrap_or("default");
-        return Ok(SharedCredentialsProvider::new(credentials_file(content, profile, &settings)));
+        let provider = credentials_file::provider(file, url.profile.as_deref().unwrap_or("default"), &settings).await;
+        let provider = provider.map_err(|problem| location.error(SeedErrorKind::NoCredentials, problem))?;
+        return Ok(SharedCredentialsProvider::new(provider));
     }
 
     // Outside of Amazon's network the metadata service never responds. Give it a short timeout, so that the search for
@@ -229,15 +225,6 @@ async fn credentials(
         chain = chain.profile_name(profile);
     }
     Ok(SharedCredentialsProvider::new(chain.build().await))
-}
-
-// `ProfileFiles` and `ProfileFileKind` are deprecated because they have moved to another crate. That crate would be a
-// new direct dependency for only these two names.
-#[allow(deprecated)]
-fn credentials_file(content: String, profile: &str, settings: &ProviderConfig) -> ProfileFileCredentialsProvider {
-    use aws_config::profile::profile_file::{ProfileFileKind, ProfileFiles};
-    let files = ProfileFiles::builder().with_contents(ProfileFileKind::Credentials, content).build();
-    ProfileFileCredentialsProvider::builder().configure(settings).profile_files(files).profile_name(profile).build()
 }
 
 /// Reads `body` to its end, or until more than `bytes_max` bytes have arrived.

@@ -11,6 +11,7 @@ use scrimp_model::name::NodeName;
 use scrimp_model::redact;
 use scrimp_sys::http_client;
 
+use super::credentials_file;
 use crate::{RETRY_HINT, S3Url, SeedError, SeedErrorKind};
 
 /// Maximum length of the store's own message in an error, in characters.
@@ -187,11 +188,6 @@ impl Location {
         shlex::try_quote(&url.to_string()).map_or_default(String::from)
     }
 
-    /// Returns the error for a file in `credentials=` that cannot be read as text.
-    pub(super) fn unreadable_credentials(&self, error: &std::io::Error) -> SeedError {
-        self.error(SeedErrorKind::NoCredentials, self.no_credentials(&error.to_string()))
-    }
-
     fn no_credentials(&self, cause: &str) -> Failure {
         // The SDK is built without SSO and `aws login`. Their sessions expire, and only a person can renew them.
         if cause.contains("cargo feature") {
@@ -208,12 +204,11 @@ impl Location {
         }
 
         if let Some(file) = &self.url.credentials {
-            let file = file.display();
             let profile = self.url.profile.as_deref().unwrap_or("default");
             return Failure::new(
-                format!("was not contacted: no credentials in {file} (credentials= in the seed's address): {cause}"),
+                credentials_file::problem(file, cause),
                 format!(
-                    "check that {file} exists, is readable for scrimp, and has aws_access_key_id and aws_secret_access_key below [{profile}]"
+                    "check that it has aws_access_key_id and aws_secret_access_key below [{profile}], without indentation"
                 ),
             );
         }
