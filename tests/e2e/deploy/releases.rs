@@ -127,9 +127,34 @@ fn deploy_reads_variables_as_a_dotenv_file() {
     assert!(said.contains("line 1: A would change") && !said.contains("secret"), "{said}");
     assert!(deploy(r#"A="se\tcret" # changed"#, 0).contains("line 1: A has a comment, a reference or an escape"));
 
-    fs::write("/etc/scrimp/sites.d/shop.env", "A=1\rB=2\r").unwrap();
-    let said = expect("scrimp deploy shop /srv/v2 -- true", 78);
-    assert!(said.contains("shop.env:1: the line ends with only a carriage return"), "{said}");
+    let said = deploy("APP=Shop\nHASH=se${c+r}et", 78);
+    assert!(said.contains("line 2: a ${...} may be text") && !said.contains("c+r"), "{said}");
+}
+
+#[test]
+#[ignore = "needs root for the users of the sites"]
+fn lone_carriage_return_in_stored_variables_is_refused_but_changes_no_value() {
+    const CAUSE: &str = "shop.env:1: the line ends with only a carriage return";
+    let machine = Machine::start();
+    create_release("/srv/v1", &(web_program("shop", "shop", "") + &machine.app("shop", "")));
+    expect("scrimp deploy shop /srv/v1", 0);
+
+    for stored in ["A=1\rB=2\r", "A=1\rB=2\n"] {
+        fs::write("/etc/scrimp/sites.d/shop.env", stored).unwrap();
+        for command in ["scrimp deploy shop /srv/v1 -- true", "scrimp check"] {
+            let said = expect(command, 78);
+            assert!(said.contains(CAUSE), "{command}: {said}");
+        }
+
+        let said = expect("scrimp run shop -- printenv A", 0);
+        assert!(said.contains("1\rB=2\n") && said.contains(CAUSE), "{said}");
+        expect("scrimp restart shop", 0);
+    }
+
+    // A deploy reads the same text as two lines, and so repairs the site.
+    expect(r"printf 'A=1\rB=2\n' | scrimp deploy shop /srv/v1 --set-environment -", 0);
+    assert!(expect("scrimp run shop -- sh -c 'echo \"<$A|$B>\"'", 0).contains("<1|2>"));
+    expect("scrimp check", 0);
 }
 
 #[test]
