@@ -205,6 +205,8 @@ pub(crate) enum Input<'a> {
     Credentials(Arc<Credentials>),
     /// The list of removed backends that this balancer knows has changed.
     Removals(Arc<Removals>),
+    /// The new process of an upgrade has used this node's address, and has given up.
+    Resumed,
     /// This node shuts down and should leave the cluster gracefully.
     Leave,
     /// [`Core::next_deadline`] has passed.
@@ -578,6 +580,7 @@ impl Core {
             Input::NewerEnvelope(from) => self.note_newer_envelope(now, from),
             Input::Credentials(credentials) => self.set_credentials(now, credentials),
             Input::Removals(removals) => self.set_removals(now, &removals),
+            Input::Resumed => self.resume(now),
             Input::Leave => self.start_leaving(now),
             Input::Wake => self.fire_due(now),
         }

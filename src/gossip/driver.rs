@@ -150,7 +150,7 @@ impl Driver {
         let server = stream::Server {
             cluster: config.cluster.clone(),
             access: self.access.clone(),
-            tunnels: self.tunnels,
+            tunnels: Arc::clone(&self.tunnels),
             documents: documents.subscribe(),
             inviter: self.inviter,
             counters: Arc::clone(&self.outputs.counters),
@@ -170,6 +170,7 @@ impl Driver {
         let event_loop = EventLoop {
             sockets,
             access: self.access,
+            tunnels: self.tunnels,
             core: new_core(config, self.secret, self.advertise, Arc::clone(&keyring)),
             cipher: Cipher::new(keyring),
             documents,
@@ -262,6 +263,7 @@ struct Waiters {
 struct EventLoop {
     sockets: Sockets,
     access: Access,
+    tunnels: Arc<Tunnels>,
     core: Core,
     cipher: Cipher,
     /// The documents, such as ACME certificates, that other balancers can fetch from this node's TCP listener.
@@ -356,12 +358,17 @@ impl EventLoop {
             }
             Command::Pause { paused, resumed } => {
                 self.sockets.is_listening.send_replace(false);
+                self.tunnels.pause();
                 let _ = paused.send(());
 
-                if resumed.await.is_err() {
+                let is_replaced = resumed.await.is_err();
+                self.tunnels.resume();
+                if is_replaced {
                     return ControlFlow::Break(());
                 }
+
                 self.sockets.is_listening.send_replace(true);
+                self.feed_core(Input::Resumed);
             }
             Command::Leave(done) => {
                 self.waiters.leave = Some(done);

@@ -103,12 +103,7 @@ pub async fn run(
         for (key, request) in probes.start_due(&current, PROBES_MAX - running.len(), Instant::now()) {
             let Some(endpoint) = current.endpoints.get(&key).cloned() else { continue };
             let tunnels = Arc::clone(&tunnels);
-            let doubts_frames = probes.by_endpoint.get(&key).is_some_and(|probe| probe.doubts_frames);
             running.spawn(async move {
-                if doubts_frames && probe::lacks_frames(&endpoint, &tunnels).await {
-                    return (key, Err(Some(ConnectFailure::Incompatible)));
-                }
-
                 let result = probe::run(key.1, &endpoint, request, &tunnels).await;
                 (key, result)
             });
@@ -217,9 +212,6 @@ struct Probe {
     /// How many probe requests a TCP application has reacted to while it left its clients waiting. Resets when it sends
     /// data to a client. The higher the count, the longer the delay from [`MUTE_BACKOFF`] before the next probe.
     mute_tests: u32,
-    /// Whether the probe in progress first tests that the backend understands the frames in which requests cross the
-    /// tunnel. That takes one more tunnel connection, so it is done only after requests have failed.
-    doubts_frames: bool,
 }
 
 /// A snapshot of an endpoint's request counters.
@@ -379,10 +371,6 @@ impl Probes {
             let is_by_kernel = is_by_kernel(endpoint, self.is_generating);
             let probe = self.by_endpoint.entry(key.clone()).or_default();
             let request = probe.test_request(endpoint, is_by_kernel, now);
-
-            let has_failed_requests = RequestCounts::of(&endpoint.load).failed != probe.counts.failed;
-            let was_incompatible = matches!(probe.failing, Some((_, ConnectFailure::Incompatible)));
-            probe.doubts_frames = !self.is_generating && (has_failed_requests || was_incompatible);
 
             probe.started = Some(now);
             probe.counts = RequestCounts::of(&endpoint.load);

@@ -53,7 +53,7 @@ pub use self::aliases::gate::ExternalProxy;
 pub use self::broker::Broker;
 pub use self::framed::balancer::Framing;
 pub use self::socket::{Connection, InUse, READ_AHEAD_BYTES, Socket, reset_if_delivered};
-pub use self::tunnels::Tunnels;
+pub use self::tunnels::{Frames, Tunnels};
 pub use self::uses::{InternalClient, UseListeners};
 #[cfg(feature = "testing")]
 pub use self::wire::check as check_messages;

@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use tokio_util::task::TaskTracker;
 
 use crate::tls::{self, Accepted, Purpose, Refusal};
-use crate::{Agent, Connection, SpareRequest, Tunnels, relay, wire};
+use crate::{Agent, Connection, Frames, SpareRequest, Tunnels, relay, wire};
 
 const KEY: ClusterKey = ClusterKey([1; 32]);
 const NEW_KEY: ClusterKey = ClusterKey([2; 32]);
@@ -584,6 +584,36 @@ async fn connect_outlasts_its_timeout_while_the_tunnel_delivers() {
     });
 
     patiently(pair.tunnels.open_within(&pair.target, limit)).await.unwrap();
+}
+
+#[tokio::test]
+async fn backend_that_rejects_frames_is_told_from_one_that_has_exited() {
+    let tunnels = Arc::<Tunnels>::default();
+    let node = invited("web-1").pass.digest();
+    let target = TunnelTarget { node, app: "web".parse().unwrap(), port: PORT, node_address: listen().await.1 };
+
+    // Each request takes the only idle connection. The backend closes it after its reply, if it has one.
+    for (reply, kind, frames, is_connected) in [
+        (None, ErrorKind::HostUnreachable, Frames::Unanswered, false),
+        (None, ErrorKind::Unsupported, Frames::Rejected, true),
+        (None, ErrorKind::Unsupported, Frames::Rejected, true),
+        (Some(wire::Status::Refused), ErrorKind::ConnectionRefused, Frames::Accepted, true),
+        (None, ErrorKind::HostUnreachable, Frames::Unanswered, false),
+    ] {
+        let (stream, accepted) = handshake(&invited("web-1"), &holder(&[KEY]), &Removals::default()).await;
+        tunnels.add_spare(accepted.unwrap());
+        let backend = async {
+            let mut stream = stream.unwrap();
+            let _: wire::Open = wire::receive(&mut stream).await.unwrap();
+            if let Some(status) = reply {
+                wire::send_status(&mut stream, status).await.unwrap();
+            }
+        };
+
+        let (opened, ()) = patiently(async { tokio::join!(tunnels.open_framed(&target), backend) }).await;
+        assert_eq!(opened.map(drop).unwrap_err().kind(), kind);
+        assert_eq!((tunnels.frames(node), tunnels.connected().get().contains(&node)), (frames, is_connected));
+    }
 }
 
 #[tokio::test]

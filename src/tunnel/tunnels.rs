@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
+pub use self::link::Frames;
 use self::link::{Link, WAIT_MAX};
 use self::spare::{Loss, Spare};
 use self::waiters::Lane;
@@ -80,9 +81,18 @@ struct State {
     rules: Option<AccessRules>,
     is_closed: bool,
     last_spare_id: u64,
+    /// Whether this process accepts no tunnel connection, because the new process of an upgrade checks itself.
+    is_paused: bool,
+    /// When the last pause has ended.
+    resumed_at: Option<Instant>,
 }
 
 impl State {
+    /// Returns the end of the last pause, which is `now` while it lasts.
+    fn paused_until(&self, now: Instant) -> Option<Instant> {
+        if self.is_paused { Some(now) } else { self.resumed_at }
+    }
+
     /// Whether a backend's pass (credential) and key are still valid. The handshake checks them too, but they may have
     /// been revoked since it began.
     fn accepts(&self, pass: &Pass, node: PassDigest, key: &BackendKey) -> bool {
@@ -197,7 +207,7 @@ impl Tunnels {
     /// closes its own. Read and write it only through the [`Framing`].
     ///
     /// # Errors
-    /// As for [`Tunnels::open`].
+    /// As for [`Tunnels::open`]. The kind is `Unsupported` if the backend does not understand frames.
     pub async fn open_framed(&self, target: &TunnelTarget) -> io::Result<(Connection, Framing)> {
         let mut tls = self.connect(target, Lane::Client(&target.app), Mode::Framed).await?;
         let framing = Framing::new(&mut tls);
@@ -231,10 +241,38 @@ impl Tunnels {
     }
 
     /// Returns for how much longer a node's tunnel counts as delivering data, or `None` if it has been silent for 5 s.
-    /// Callers extend their connect timeout by this time, because a slow connect may merely be queued behind that data.
+    /// Callers extend their connect timeout by this time, because a slow connect may merely be queued behind that data,
+    /// or wait for the end of a [pause](Tunnels::pause).
     #[must_use]
     pub fn delivers_for(&self, node: PassDigest) -> Option<Duration> {
-        self.state.lock().links.get(&node)?.delivers_for(Instant::now())
+        let state = self.state.lock();
+        let now = Instant::now();
+        state.links.get(&node)?.delivers_for(now, state.paused_until(now))
+    }
+
+    /// Returns whether a node understands the frames of [`Tunnels::open_framed`], as far as these calls have shown.
+    #[must_use]
+    pub fn frames(&self, node: PassDigest) -> Frames {
+        self.state.lock().links.get(&node).map_or_default(Link::frames)
+    }
+
+    /// Notes that this process accepts no tunnel connection until [`Tunnels::resume`]. The backends are not to blame for
+    /// that, so their tunnels stay up, and clients keep waiting.
+    pub fn pause(&self) {
+        self.state.lock().is_paused = true;
+    }
+
+    /// Ends a [pause](Tunnels::pause).
+    pub fn resume(&self) {
+        let mut state = self.state.lock();
+        state.is_paused = false;
+        state.resumed_at = Some(Instant::now());
+    }
+
+    /// Whether there has been a [pause](Tunnels::pause) since `time`.
+    #[must_use]
+    pub fn has_paused_since(&self, time: Instant) -> bool {
+        self.state.lock().paused_until(Instant::now()) >= Some(time)
     }
 
     /// Returns the shorter round trip of a node's last two handshakes, or zero if it has no tunnel.
@@ -260,10 +298,23 @@ impl Tunnels {
             let began = Instant::now();
             self.register(target.node, &mut spare)?;
 
-            let reason = match spare.request_open(&open).await {
+            let reply = spare.request_open(&open).await;
+            if mode == Mode::Framed && reply.is_ok() {
+                self.with_link(target.node, Link::accept_frames);
+            }
+
+            let reason = match reply {
                 Ok(Status::Connected) => return Ok(Connection::Server(*spare.stream)),
                 Ok(Status::Refused) => "the application has refused the connection",
                 Ok(Status::Unknown) => "the backend does not offer the application",
+                Err(Loss::Exited) if mode == Mode::Framed => {
+                    self.with_link(target.node, |link| link.record_unanswered_frames(began));
+                    if self.frames(target.node) != Frames::Rejected {
+                        continue;
+                    }
+                    let reason = "the backend's version of scrimp does not understand the request";
+                    return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
+                }
                 Err(loss) => {
                     debug!("an idle tunnel connection of {} did not respond: {loss:?}", spare.pass.node.name);
                     self.with_link(target.node, |link| link.record_loss(loss, began));
@@ -427,9 +478,10 @@ impl Tunnels {
             deadlines.extend(link.next_request());
         }
 
+        let paused_until = state.paused_until(now);
         state.links.retain(|node, link| {
             let was_connected = link.is_connected();
-            deadlines.extend(link.expire(now));
+            deadlines.extend(link.expire(now, paused_until));
             self.publish(*node, was_connected, link.is_connected());
             members.contains_key(node) || !link.is_unused()
         });

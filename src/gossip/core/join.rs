@@ -436,6 +436,14 @@ impl Core {
         }
     }
 
+    /// Takes this node's place in the member lists back from the new process of a failed upgrade. That process has a newer
+    /// epoch, so the members would otherwise ignore this one until they have declared the node down.
+    pub(super) fn resume(&mut self, now: Instant) {
+        let last = *self.foca.identity();
+        let epoch = self.clocks.unix_ms(now).max(last.epoch.saturating_add(1));
+        self.change_identity(now, Identity { epoch, ..last });
+    }
+
     /// Counts a renewal of this node's gossip identity. After [`CONTESTED_RENEWALS`] in a row, warns that another node
     /// seems to use the same address.
     pub(super) fn count_renewal(&mut self, now: Instant) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use scrimp_model::backend::{CONNECT_PROBE_TIMEOUT, ConnectFailure, Load};
 use scrimp_model::pool::{Endpoint, Path};
 use scrimp_model::tunnel::{INTERNAL_LISTEN, TunnelTarget};
-use scrimp_tunnel::Tunnels;
+use scrimp_tunnel::{Frames, Tunnels};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -47,6 +47,11 @@ pub(super) async fn run(
     request: Option<TestRequest>,
     tunnels: &Tunnels,
 ) -> TestResult {
+    if lacks_frames(endpoint, tunnels).await {
+        return Err(Some(ConnectFailure::Incompatible));
+    }
+
+    let began = std::time::Instant::now();
     let delay = |target: &TunnelTarget| TUNNEL_ROUND_TRIPS * tunnels.round_trip(target.node);
     let load = &endpoint.load;
     let result = match (&endpoint.tunnel, request) {
@@ -66,6 +71,12 @@ pub(super) async fn run(
     match (result, &endpoint.path) {
         // Do not report a missing tunnel as a probe failure: the pools already track whether a node has a tunnel.
         (Err(Some(ConnectFailure::Unreachable)), _) if endpoint.tunnel.is_some() => Err(None),
+        // During an upgrade, the probe may have waited for a tunnel connection that this process did not accept.
+        (Err(Some(ConnectFailure::NoAnswer | ConnectFailure::Silent)), _)
+            if endpoint.tunnel.is_some() && tunnels.has_paused_since(began) =>
+        {
+            Err(None)
+        }
         (Err(Some(failure)), Path::Direct { fallback: Some(target) }) if is_blocked(failure, target, tunnels).await => {
             Err(Some(ConnectFailure::Blocked))
         }
@@ -73,27 +84,30 @@ pub(super) async fn run(
     }
 }
 
-/// Returns whether the endpoint's backend runs a version that does not understand frames: it connects to the application
-/// for a probe, but not for a request.
-pub(super) async fn lacks_frames(endpoint: &Endpoint, tunnels: &Tunnels) -> bool {
+/// Returns whether the endpoint's requests need frames, which its backend does not understand. It takes a tunnel
+/// connection only if the backend has left a request for frames unanswered.
+async fn lacks_frames(endpoint: &Endpoint, tunnels: &Tunnels) -> bool {
     let needs_frames = endpoint.protocol.is_framed_in_tunnel() && endpoint.listen != INTERNAL_LISTEN;
     let Some(target) = &endpoint.tunnel else { return false };
-    if !needs_frames {
+    if !needs_frames || tunnels.frames(target.node) == Frames::Accepted {
         return false;
     }
 
-    let limit = CONNECT_PROBE_TIMEOUT + TUNNEL_ROUND_TRIPS * tunnels.round_trip(target.node);
-    let is_rejected = async || match timeout(limit, tunnels.open_framed(target)).await {
-        Ok(Ok((mut connection, _))) => {
-            let _ = connection.shutdown().await;
-            false
+    // The first unanswered request can close the tunnel until the backend dials again.
+    let mut connected = tunnels.connected();
+    let test = async {
+        while connected.wait_for(|nodes| nodes.contains(&target.node)).await.is_ok() {
+            match tunnels.open_framed(target).await {
+                Err(error) if error.kind() == io::ErrorKind::HostUnreachable => continue,
+                Ok((mut connection, _)) => _ = connection.shutdown().await,
+                Err(_) => {}
+            }
+            return;
         }
-        Ok(Err(_)) => true,
-        Err(_) => false,
     };
 
-    // Test the frames twice, because the application may have started just before the probe.
-    is_rejected().await && connect(tunnels.probe(target), limit).await.is_ok() && is_rejected().await
+    let _ = timeout(CONNECT_PROBE_TIMEOUT + TUNNEL_ROUND_TRIPS * tunnels.round_trip(target.node), test).await;
+    tunnels.frames(target.node) == Frames::Rejected
 }
 
 /// Returns whether a firewall blocks the direct path: the direct probe failed with `failure`, but the tunnel reaches

@@ -28,7 +28,7 @@ use super::{
     readiness, share_settings,
 };
 use crate::Node;
-use crate::upgrade::check::CHECK_TIMEOUT;
+use crate::upgrade::check::{CHECK_TIMEOUT, Obstacle};
 use crate::upgrade::sockets;
 use crate::upgrade::trial::Trials;
 
@@ -309,15 +309,15 @@ impl Startup {
 }
 
 /// In an upgrade, waits until this process can reach all applications that the old process could. Fails with the reason
-/// if it still cannot at the `deadline`.
+/// as soon as that is final, or at the `deadline`.
 async fn wait_for_verdict(mut verdict: watch::Receiver<Verdict>, deadline: Instant) -> anyhow::Result<()> {
     // Wait for the first result of the check even past the deadline. It arrives when the pools are first computed, and
     // without it the error could not say which applications are missing.
     verdict.wait_for(Option::is_some).await?;
-    let _ = timeout_at(deadline, verdict.wait_for(|verdict| *verdict == Some(Ok(())))).await;
+    let _ = timeout_at(deadline, verdict.wait_for(|verdict| !matches!(verdict, Some(Err(Obstacle::Pending(_)))))).await;
 
     match verdict.get() {
-        Some(Err(reason)) => Err(anyhow::Error::msg(reason)),
+        Some(Err(Obstacle::Pending(reason) | Obstacle::Final(reason))) => Err(anyhow::Error::msg(reason)),
         _ => Ok(()),
     }
 }

@@ -73,6 +73,17 @@ pub(crate) enum Outcome {
     TlsFails(String),
     /// The application runs, but its backend's scrimp does not connect requests to it, for this reason.
     PathFails(String),
+    /// The backend's scrimp does not understand the request to connect, as this message says.
+    Incompatible(String),
+}
+
+/// Why the new process of a balancer may not take over.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    /// It may end within [`CHECK_TIMEOUT`], as when an offer or a tunnel has not arrived yet.
+    Pending(String),
+    /// Waiting cannot help. The upgrade must end at once, because the old process gets no new tunnel connection meanwhile.
+    Final(String),
 }
 
 /// The latest outcome for each backend.
@@ -156,11 +167,16 @@ impl Reached {
         roster: &Roster,
         tunnels: &HashSet<PassDigest>,
         outcomes: &Outcomes,
-    ) -> Result<(), String> {
-        self.check_addresses(pools)?;
-        self.check_sites(pools, tunnels)?;
-        self.check_machines(pools, roster, tunnels)?;
-        self.check_trials(pools, roster, outcomes)
+    ) -> Result<(), Obstacle> {
+        let checks = [
+            self.check_addresses(pools).map_err(Obstacle::Final),
+            self.check_sites(pools, tunnels),
+            self.check_machines(pools, roster, tunnels).map_err(Obstacle::Pending),
+        ];
+        let obstacles = checks.into_iter().filter_map(Result::err).chain(self.failed_trials(pools, roster, outcomes));
+
+        // Return the first final obstacle, or else the first one.
+        obstacles.min_by_key(|obstacle| matches!(obstacle, Obstacle::Pending(_))).map_or(Ok(()), Err)
     }
 
     fn check_addresses(&self, pools: &Pools) -> Result<(), String> {
@@ -170,7 +186,7 @@ impl Reached {
         Err(format!("it would close {address}, because lb.bind has changed. Undo that, or apply it with a restart"))
     }
 
-    fn check_sites(&self, pools: &Pools, tunnels: &HashSet<PassDigest>) -> Result<(), String> {
+    fn check_sites(&self, pools: &Pools, tunnels: &HashSet<PassDigest>) -> Result<(), Obstacle> {
         let new = working_sites(pools, |_, endpoint| is_usable(endpoint, tunnels));
         let own = self.own.iter().filter(|app| new.iter().all(|(other, _)| other != *app));
         let missing: BTreeSet<&AppName> = self.sites.difference(&new).map(|(app, _)| app).chain(own).collect();
@@ -179,7 +195,12 @@ impl Reached {
         }
 
         let reason = cause_of_absence(pools, |app| missing.contains(app));
-        Err(format!("it reaches no backend of {}{reason}", list_names(missing.iter())))
+        let message = format!("it reaches no backend of {}{reason}", list_names(missing.iter()));
+
+        let has_endpoint = |app: &AppName| pools.endpoints.keys().any(|(other, _)| other == app);
+        let is_refused =
+            pools.refused.iter().any(|refused| missing.contains(&refused.app) && !has_endpoint(&refused.app));
+        Err(if is_refused { Obstacle::Final(message) } else { Obstacle::Pending(message) })
     }
 
     /// Checks that the new process has the offer and the tunnel of each machine. Without one, the other machines of a
@@ -203,25 +224,33 @@ impl Reached {
         })
     }
 
-    fn check_trials(&self, pools: &Pools, roster: &Roster, outcomes: &Outcomes) -> Result<(), String> {
+    fn failed_trials(&self, pools: &Pools, roster: &Roster, outcomes: &Outcomes) -> Vec<Obstacle> {
         // Without trials of the old process, a failure is taken to be old unless the upgrade can have caused it.
         let has_old_trials = self.backends.is_some();
 
+        let mut obstacles = Vec::new();
         for Target { backend, .. } in self.targets(pools) {
-            let cause = match outcomes.get(&backend.key()) {
+            let outcome = outcomes.get(&backend.key());
+            let cause = match outcome {
                 Some(Outcome::Works) => continue,
                 Some(Outcome::AppFails(_)) if !has_old_trials => continue,
                 Some(Outcome::TlsFails(_)) if !has_old_trials && self.has_same_tls_settings => continue,
                 Some(Outcome::AppFails(cause) | Outcome::TlsFails(cause)) => cause,
-                Some(Outcome::PathFails(cause)) => &format!("{cause}{}", version_hint(roster, &backend.node_name)),
+                Some(Outcome::PathFails(cause) | Outcome::Incompatible(cause)) => {
+                    &format!("{cause}{}", version_hint(roster, &backend.node_name))
+                }
                 Some(Outcome::NeedsTunnel) => "a firewall blocks the port",
                 None => "the connection does not open in time",
             };
 
             let Backend { app, node_name: node, .. } = &*backend;
-            return Err(format!("its requests to {app} on {node} would fail: {cause}"));
+            let message = format!("its requests to {app} on {node} would fail: {cause}");
+            obstacles.push(match outcome {
+                Some(Outcome::TlsFails(_) | Outcome::Incompatible(_)) => Obstacle::Final(message),
+                _ => Obstacle::Pending(message),
+            });
         }
-        Ok(())
+        obstacles
     }
 }
 
@@ -389,8 +418,8 @@ mod tests {
     use super::*;
 
     /// Checks an upgrade of a balancer with one backend. `old` is the outcome of the old process's trial, if it has made
-    /// one. Returns whether the new process may take over.
-    fn passes(old: Option<&Outcome>, has_same_tls_settings: bool, new: Option<&Outcome>) -> bool {
+    /// one.
+    fn check(old: Option<&Outcome>, has_same_tls_settings: bool, new: Option<&Outcome>) -> Result<(), Obstacle> {
         let backend = ([10, 0, 0, 1], 8080).into();
         let roster = Roster::of_one(backend, Protocol::Https, "80".parse().unwrap(), Reach::Responds);
         let pools = Pools::default().next(&roster, &PoolInputs::default(), Instant::now());
@@ -403,11 +432,24 @@ mod tests {
             reached.backends = None;
         }
 
-        reached.check(&pools, &roster, &HashSet::new(), &outcomes(new)).is_ok()
+        reached.check(&pools, &roster, &HashSet::new(), &outcomes(new))
     }
 
-    fn failures() -> [Outcome; 3] {
-        [Outcome::AppFails, Outcome::TlsFails, Outcome::PathFails].map(|failure| failure(String::new()))
+    fn passes(old: Option<&Outcome>, has_same_tls_settings: bool, new: Option<&Outcome>) -> bool {
+        check(old, has_same_tls_settings, new).is_ok()
+    }
+
+    fn failures() -> [Outcome; 4] {
+        [Outcome::AppFails, Outcome::TlsFails, Outcome::PathFails, Outcome::Incompatible]
+            .map(|failure| failure(String::new()))
+    }
+
+    #[test]
+    fn only_a_failure_that_may_end_is_waited_for() {
+        let is_final =
+            |new: Option<&Outcome>| matches!(check(Some(&Outcome::Works), true, new), Err(Obstacle::Final(_)));
+        assert_eq!(failures().each_ref().map(|failure| is_final(Some(failure))), [false, true, false, true]);
+        assert!(!is_final(None));
     }
 
     #[test]
@@ -425,7 +467,7 @@ mod tests {
     #[test]
     fn without_old_trials_only_what_can_be_new_refuses_the_upgrade() {
         let failures = failures();
-        assert_eq!(failures.each_ref().map(|failure| passes(None, true, Some(failure))), [true, true, false]);
-        assert_eq!(failures.each_ref().map(|failure| passes(None, false, Some(failure))), [true, false, false]);
+        assert_eq!(failures.each_ref().map(|failure| passes(None, true, Some(failure))), [true, true, false, false]);
+        assert_eq!(failures.each_ref().map(|failure| passes(None, false, Some(failure))), [true, false, false, false]);
     }
 }

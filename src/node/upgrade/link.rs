@@ -13,8 +13,9 @@
 //!  closes streams to backends ◄── drains ─── lists the backends that drain
 //! ```
 //!
-//! Until `finish`, the old process can resume as if nothing had happened. The new one may send `failed` with a reason
-//! at any time. Both skip the lines that they do not know, so that later versions can add more.
+//! Until `finish`, the old process can resume. The new one may send `failed` with a reason at any time, and must do so
+//! as early as it can: after `begin`, it gets all new tunnel connections, and requests that need one wait. Both skip the
+//! lines that they do not know, so that later versions can add more.
 
 use std::io;
 use std::os::unix::net::UnixStream as StdStream;

@@ -54,6 +54,12 @@ pub(crate) struct OldNode {
 }
 
 impl OldNode {
+    /// Whether this is a balancer of a build before 0.10.0, with other members. No later version works with those. That
+    /// build calls itself 0.10.0 too, but has the old name of `[lb.acme]`.
+    pub(super) fn has_unsupported_cluster(&self) -> bool {
+        !self.members.is_empty() && self.state.settings.iter().any(|setting| setting.key == "lb.https.mode")
+    }
+
     pub(super) fn set_members(&mut self, roster: &Roster) {
         let others = roster.members.iter().filter(|member| member.id != roster.me && member.state.is_active());
         let mut known: Vec<_> = others.filter(|one| one.role == Some(Role::Balancer) || one.offer.is_some()).collect();

@@ -114,27 +114,30 @@ impl Takeover {
 
     /// Waits until the old process has paused its gossip, and returns the state that it has handed over. `direct` is
     /// this process's `lb.direct`.
+    ///
+    /// # Errors
+    /// If that state already shows that the upgrade cannot work. No other node has seen this process then.
     pub(crate) async fn begin(&mut self, direct: &Direct) -> anyhow::Result<OldNode> {
         self.0.send("prepared", &paths::write(direct)).await.context(GONE)?;
 
-        let mut node = None;
+        // Read up to `begin` before any refusal, or else the old process would report its failed write instead.
+        let mut json = None;
         loop {
             match self.receive().await? {
-                (word, json) if word == "node" => {
-                    let read = serde_json::from_str(&json);
-                    node = Some(read.with_context(|| {
-                        format!(
-                            "only a restart of the service can start version {VERSION}, after the steps of \
-                             \"Upgrading\" in the changelog, because it cannot read the state of the old process"
-                        )
-                    })?);
-                }
-                (word, _) if word == "begin" => {
-                    return node.context("the old process has handed over no state: restart the service");
-                }
+                (word, text) if word == "node" => json = Some(text),
+                (word, _) if word == "begin" => break,
                 _ => {}
             }
         }
+
+        let json = json.context("the old process has handed over no state: restart the service")?;
+        let node: OldNode = serde_json::from_str(&json)
+            .with_context(|| needs_restart("the service", "it cannot read the state of the old process"))?;
+        anyhow::ensure!(
+            !node.has_unsupported_cluster(),
+            needs_restart("all machines", "it cannot share a cluster with the running build, which is before 0.10.0")
+        );
+        Ok(node)
     }
 
     /// Takes over from the old process, which finishes its connections from then on.
@@ -188,6 +191,14 @@ impl Takeover {
             tokio::time::timeout(STEP_TIMEOUT, self.0.receive()).await.context("the old process does not respond")?;
         line.ok().flatten().context(GONE)
     }
+}
+
+/// Returns the message for a refusal that only a restart of `subject` overcomes.
+fn needs_restart(subject: &str, cause: &str) -> String {
+    format!(
+        "only a restart of {subject} can start version {VERSION}, after the steps of \"Upgrading\" in the changelog, \
+         because {cause}"
+    )
 }
 
 /// Parses a backend's address and its number of open requests from a string like `10.0.0.11:8080=3`.

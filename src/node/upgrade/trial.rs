@@ -97,8 +97,10 @@ impl Trials {
             return Outcome::Works;
         };
 
-        if error.kind() == io::ErrorKind::InvalidData {
-            return Outcome::TlsFails(error.to_string());
+        match error.kind() {
+            io::ErrorKind::InvalidData => return Outcome::TlsFails(error.to_string()),
+            io::ErrorKind::Unsupported => return Outcome::Incompatible(error.to_string()),
+            _ => {}
         }
         if let Some(fallback) = &target.fallback
             && self.probe(fallback).await.is_ok()

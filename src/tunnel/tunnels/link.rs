@@ -67,6 +67,22 @@ pub(super) struct Link {
     run: Option<NodeId>,
     /// When a new process of the node replaced an older one. Cleared after [`TAKEOVER_MAX`].
     replaced_at: Option<Instant>,
+    frames: Frames,
+}
+
+/// Whether a node's process understands [`Mode::Framed`](crate::wire::Mode::Framed). One that does not closes the
+/// connection without a reply, so at first it seems to have exited.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Frames {
+    /// The node has replied to the last request for frames, or has got none.
+    #[default]
+    Accepted,
+    /// The node has closed a connection instead of replying.
+    Unanswered,
+    /// The node has dialed since then, so it is running.
+    Doubted,
+    /// The running node has closed another connection instead of replying.
+    Rejected,
 }
 
 /// When a node was last asked to open more tunnel connections, and for how many waiting clients.
@@ -132,6 +148,9 @@ impl Link {
         self.record_round_trip(spare.round_trip);
         self.follow_source(&spare.source);
         self.supply = Supply::Stocked;
+        if self.frames == Frames::Unanswered {
+            self.frames = Frames::Doubted;
+        }
 
         while let Some(waiter) = self.waiters.pop() {
             match waiter.send(spare) {
@@ -206,9 +225,10 @@ impl Link {
         }
     }
 
-    /// Returns the time left until the tunnel counts as silent if no more data arrives, or `None` if it already does.
-    pub(super) fn delivers_for(&self, now: Instant) -> Option<Duration> {
-        let silent_at = self.last_data.get()? + SILENCE_MAX;
+    /// Returns the time left until the tunnel counts as silent if no more data arrives, or `None` if it already does. No
+    /// silence counts before `paused_until`, because this balancer accepted no connection.
+    pub(super) fn delivers_for(&self, now: Instant, paused_until: Option<Instant>) -> Option<Duration> {
+        let silent_at = self.last_data.get().max(paused_until)? + SILENCE_MAX;
         silent_at.checked_duration_since(now).filter(|remaining| !remaining.is_zero())
     }
 
@@ -250,6 +270,26 @@ impl Link {
             Loss::Closed | Loss::Exited => self.note_shortage(Instant::now()),
             Loss::Broken => self.distrust(time),
         }
+    }
+
+    pub(super) fn frames(&self) -> Frames {
+        self.frames
+    }
+
+    /// Records that the node has replied to a request for frames.
+    pub(super) fn accept_frames(&mut self) {
+        self.frames = Frames::Accepted;
+    }
+
+    /// Records that a connection has ended instead of the reply to a request for frames. The tunnel stays up if the node
+    /// is known to be running.
+    pub(super) fn record_unanswered_frames(&mut self, time: Instant) {
+        let (frames, loss) = match self.frames {
+            Frames::Accepted | Frames::Unanswered => (Frames::Unanswered, Loss::Exited),
+            Frames::Doubted | Frames::Rejected => (Frames::Rejected, Loss::Closed),
+        };
+        self.frames = frames;
+        self.record_loss(loss, time);
     }
 
     /// Handles a possible change of the network path: drops the idle tunnel connections that arrived before `time`, and
@@ -299,6 +339,7 @@ impl Link {
     pub(super) fn follow_run(&mut self, run: NodeId, now: Instant) {
         if self.run.replace(run).is_some_and(|former| former != run) {
             self.replaced_at = Some(now);
+            self.frames = Frames::Accepted;
         }
 
         if let Some(replaced_at) = self.replaced_at {
@@ -337,10 +378,10 @@ impl Link {
     }
 
     /// Closes the tunnel if it has had no idle connection for too long. Returns when to call this again, or `None` if
-    /// no timeout is running.
-    pub(super) fn expire(&mut self, now: Instant) -> Option<Instant> {
+    /// no timeout is running. `paused_until` is as for [`Link::delivers_for`].
+    pub(super) fn expire(&mut self, now: Instant, paused_until: Option<Instant>) -> Option<Instant> {
         let Supply::EmptySince(since) = self.supply else { return None };
-        let silent_since = self.last_data.get().map_or(since, |last_data| last_data.max(since));
+        let silent_since = self.last_data.get().max(paused_until).map_or(since, |last| last.max(since));
         let deadline = (silent_since + SILENCE_MAX).min(since + WAIT_MAX);
         if now < deadline {
             return Some(deadline);
@@ -375,9 +416,9 @@ mod tests {
         {
             let mut link = Link { supply: Supply::EmptySince(start), ..Link::default() };
             link.last_data.set(at(last_data));
-            assert_eq!(link.delivers_for(at(now)).is_some(), now < last_data + 5);
+            assert_eq!(link.delivers_for(at(now), None).is_some(), now < last_data + 5);
 
-            link.expire(at(now));
+            link.expire(at(now), None);
             assert_eq!(link.is_connected(), is_connected, "data at {last_data} s, now {now} s");
         }
     }

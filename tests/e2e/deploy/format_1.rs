@@ -5,11 +5,14 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::Command;
 
+use scrimp_model::version::VERSION;
+use support::application::Application;
 use support::node::{Cluster, Node, Via, http_get};
 use support::pebble::{Pebble, write_hosts};
 use support::recorder::Recorder;
 use support::service::Service;
 use support::tls::{any_client, connect, leaf};
+use support::traffic::{Load, Traffic};
 use support::{Origin, PATIENCE, eventually, free_port, program, require, until_ok, until_within};
 
 use super::two_versions::{database_settings, greeting};
@@ -185,35 +188,57 @@ fn steps_from_format_1_lose_and_repeat_nothing() {
     assert!(!lb.problems().contains("unreadable"), "{}", lb.problems());
 }
 
+/// Starts a balancer that reaches its backends `via` that path.
+fn start_balancer(cluster: &Cluster, via: Via, bind: &[&str]) -> Node {
+    cluster.balancer_at(cluster.ip, "lb", via.setting(), bind)
+}
+
+/// Starts a cluster with format 1, and tries to upgrade its balancer under load. Stops that balancer, and returns the
+/// address of the site, its backend and its application.
+fn refuse_upgrade(cluster: &mut Cluster, via: Via) -> (SocketAddr, Node, Application) {
+    cluster.program = require::tool("format-1/scrimp");
+    let old = cluster.program.clone();
+    let listen = cluster.listen();
+    let lb = Service::start(cluster, "lb", &old, |cluster, bind| start_balancer(cluster, via, bind));
+
+    let mut application = Application::new(cluster.directory.path());
+    application.start();
+    let web = cluster.invited_backend("web", &[], &[&format!("shop:{},listen={}", application.port, listen.port())]);
+    eventually("the site", || is_served(listen));
+
+    let traffic = Traffic::start(&[listen], Load { slow_every: 0, ..Load::light() });
+    traffic.wait_for(100);
+    lb.install(&PathBuf::from(program()));
+    lb.node.expect("reload", 1, &["a restart of all machines", VERSION, "before 0.10.0", "Upgrading"]);
+    traffic.wait_for(300);
+    traffic.stop([&application]).check_all_succeeded();
+
+    // The new process has not joined the cluster, so it has taken no tunnel connection.
+    assert_eq!(lb.node.log().matches("listens for gossip").count(), 1);
+    (listen, web, application)
+}
+
+fn is_served(listen: SocketAddr) -> bool {
+    http_get(listen, "shop.test", "/").is_ok_and(|(status, _)| status == 200)
+}
+
 #[test]
 #[ignore = "long: needs the build with format 1"]
 fn balancer_refuses_an_upgrade_that_its_old_backend_would_not_understand() {
     let mut cluster = Cluster::new();
-    cluster.program = require::tool("format-1/scrimp");
-    let old = cluster.program.clone();
-    let listen = cluster.listen();
-    let start = |cluster: &Cluster, bind: &[&str]| cluster.balancer_at(cluster.ip, "lb", Via::Tunnel.setting(), bind);
-    let lb = Service::start(&mut cluster, "lb", &old, start);
-
-    let origin = Origin::named("shop");
-    let _web = cluster.invited_backend("web", &[], &[&format!("shop:{},listen={}", origin.port(), listen.port())]);
-    let is_served = || http_get(listen, "shop.test", "/").is_ok_and(|(status, _)| status == 200);
-    eventually("the site", is_served);
-
-    lb.install(&PathBuf::from(program()));
-    std::thread::scope(|scope| {
-        let upgrade = scope.spawn(|| lb.node.expect("reload", 1, &["web runs scrimp 0.10.0", "Upgrading"]));
-        eventually("the end of the upgrade", || {
-            assert!(is_served());
-            upgrade.is_finished()
-        });
-    });
+    let (listen, _web, _application) = refuse_upgrade(&mut cluster, Via::Tunnel);
 
     // After a restart, the new balancer cannot serve the site, and must say why.
-    drop(lb);
     cluster.program = program().into();
-    let lb = start(&cluster, &[]);
+    let lb = start_balancer(&cluster, Via::Tunnel, &[]);
     lb.wait_ready_backends("shop", 1);
-    assert!(!is_served());
+    assert!(!is_served(listen));
     lb.wait_problem(&["does not understand the requests in the tunnel", "the backend runs 0.10.0"]);
+}
+
+/// The backend could not read the new balancer's feedback, which its drains and deploys need.
+#[test]
+#[ignore = "long: needs the build with format 1"]
+fn balancer_refuses_an_upgrade_beside_a_direct_old_backend() {
+    refuse_upgrade(&mut Cluster::new(), Via::Direct);
 }

@@ -12,7 +12,7 @@ use std::thread;
 
 use scrimp_model::version::VERSION;
 use support::application::Application;
-use support::node::{self, Cluster, Via, http_get};
+use support::node::{self, Cluster, Node, Via, http_get};
 use support::service::Service;
 use support::tls::{self, Authority, read_head};
 use support::traffic::{Load, Traffic};
@@ -79,6 +79,80 @@ fn new_balancer_that_reaches_no_backend_does_not_take_over() {
 #[test]
 fn new_backend_that_reaches_no_balancer_does_not_take_over() {
     upgrade_to_a_deaf_process(false, Via::Tunnel, "does not reach balancer lb");
+}
+
+/// Puts the shell script `script` in place of a balancer's binary, and asserts that its upgrade is refused with `message`
+/// and fails no request. Each request needs a new tunnel connection. `script` gets the cluster and the balancer.
+fn refuse_under_load(old: &Path, script: impl FnOnce(&Cluster, &Service) -> String, message: &str) -> Refused {
+    let mut cluster = Cluster::new();
+    let listen = cluster.listen();
+    let start = |cluster: &Cluster, bind: &[&str]| cluster.balancer_at(cluster.ip, "lb", Via::Tunnel.setting(), bind);
+    let lb = Service::start(&mut cluster, "lb", old, start);
+
+    let mut application = Application::new(cluster.directory.path());
+    application.start();
+    let app = format!("shop:{}/tcp,listen={}", application.port, listen.port());
+    let backend = cluster.invited_backend("web", &[], &[&app]);
+    lb.node.wait_ready_via("shop", 1, Via::Tunnel);
+
+    let (source, refused) = (cluster.path("script"), cluster.path("refused"));
+    fs::write(&source, format!("#!/bin/sh\n{}", script(&cluster, &lb))).unwrap();
+    assert!(Command::new("install").arg(source).arg(&refused).status().unwrap().success());
+    lb.install(&refused);
+
+    let traffic = Traffic::start(&[listen], Load { http2: 0, keep_alive: false, slow_every: 0, ..Load::light() });
+    traffic.wait_for(100);
+    lb.node.expect("reload", 1, &[message]);
+
+    // Go on until the backend has the old process in its member list again.
+    let own_id = |members: &serde_json::Value| {
+        let mut members = members["members"].as_array().into_iter().flatten();
+        members.find(|member| member["name"] == "lb" && member["state"] == "alive").map(|member| member["id"].clone())
+    };
+    let id = own_id(&lb.node.json("/v1/members"));
+    assert!(id.is_some());
+    backend.wait_json("/v1/members", "the old process", |members| own_id(members) == id);
+    traffic.wait_for(300);
+
+    traffic.stop(&[application]).check_all_succeeded();
+    Refused { lb, backend, _cluster: cluster }
+}
+
+/// The nodes after a refused upgrade.
+struct Refused {
+    lb: Service,
+    backend: Node,
+    _cluster: Cluster,
+}
+
+/// Refuses an upgrade from `old` after the new process has joined the cluster, because it would close the site's address.
+fn refuse_another_address(old: &Path) -> Refused {
+    let script = |cluster: &Cluster, lb: &Service| {
+        let config = fs::read_to_string(&lb.node.config).unwrap();
+        fs::write(&lb.node.config, config.replace(&cluster.ip.to_string(), &Cluster::new().ip.to_string())).unwrap();
+        format!("exec {} \"$@\"", program())
+    };
+    refuse_under_load(old, script, "because lb.bind has changed")
+}
+
+#[test]
+fn refused_upgrade_fails_no_request_and_leaves_no_dead_member() {
+    let Refused { backend, .. } = &refuse_another_address(program().as_ref());
+    assert!(!backend.log().contains("is down"), "{}", backend.log());
+}
+
+#[test]
+#[ignore = "interop: needs the first release"]
+fn refused_upgrade_from_the_first_release_fails_no_request() {
+    refuse_another_address(&support::require::tool("first-release/scrimp"));
+}
+
+#[test]
+#[ignore = "slow: waits 10 s for a program that hangs"]
+fn refused_upgrade_fails_no_request_if_the_check_hangs() {
+    let script = |_: &Cluster, _: &Service| "echo prepared >&0\nexec sleep 1000".to_owned();
+    let Refused { lb, .. } = &refuse_under_load(program().as_ref(), script, "it was not ready within 10s");
+    assert!(!lb.node.log().contains("no tunnel"), "{}", lb.node.log());
 }
 
 /// Returns an HTTPS server with a certificate of `authority` for the backend `node`.

@@ -18,7 +18,7 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
 use super::removed::RemovedNodes;
-use crate::upgrade::check::{Outcomes, Reached, Target};
+use crate::upgrade::check::{Obstacle, Outcomes, Reached, Target};
 
 /// The last line of the routes file if the file has all routes of the cluster. If the line is missing, the balancer
 /// asks its peers for their routes at its next start.
@@ -30,7 +30,7 @@ const ELECTION_DELAY: Duration = Duration::from_secs(3);
 
 /// Whether the pools of a new process reach all applications that the old process reached: see [`Reached::check`].
 /// `None` until the first pools are computed.
-pub(crate) type Verdict = Option<Result<(), String>>;
+pub(crate) type Verdict = Option<Result<(), Obstacle>>;
 
 /// Publishes the pools, and saves their routes and the tunnels' loopback aliases to disk, so that they survive a
 /// restart.
