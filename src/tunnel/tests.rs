@@ -15,6 +15,7 @@ use scrimp_model::member::{NodeId, Reach, Roster};
 use scrimp_model::name::Port;
 use scrimp_model::pass::{BackendKey, Credentials, IssuedName, Origin, Pass, Removals};
 use scrimp_model::tunnel::{LocalAddress, LocalApps, TunnelTarget};
+use scrimp_sys::watch::Watched as _;
 use socket2::{SockFilter, SockRef};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
