@@ -295,6 +295,7 @@ fn file_request(request: &Request<()>) -> FileRequest<'_> {
         path: request.uri().path(),
         prefix: headers.get_all("x-forwarded-prefix").iter().next_back().and_then(|value| value.to_str().ok()),
         accepts_html: headers.get_all(ACCEPT).iter().any(lists_html),
+        head: request,
     }
 }
 

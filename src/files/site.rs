@@ -5,13 +5,14 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use http::Method;
+use http::Request;
 use percent_encoding::percent_decode_str;
 use rustix::io::Errno;
 use scrimp_model::app::{AppSettings, PHP_EXTENSIONS};
 use scrimp_sys::paths::{Purpose, Resolved, is_refusal};
 
-use crate::{OnceLog, htaccess};
+use crate::OnceLog;
+use crate::htaccess::Candidate;
 
 /// The only name with a leading dot that is served (RFC 8615).
 const WELL_KNOWN: &str = ".well-known";
@@ -43,6 +44,8 @@ pub struct FileRequest<'a> {
     pub prefix: Option<&'a str>,
     /// Whether `Accept` lists `text/html`.
     pub accepts_html: bool,
+    /// The whole request, for the conditions of a `.htaccess`.
+    pub head: &'a Request<()>,
 }
 
 /// An open regular file.
@@ -154,9 +157,8 @@ impl Site {
             let real = found.path();
             let is_bypass = self.settings.rules.iter().any(|rule| rule.protects() || rule.respond.is_some())
                 && real.strip_prefix(&root).map_or(true, |real| self.bypasses_rule(url, &name, real));
-            let is_protected =
-                htaccess::is_protected(&root, &root.join(&name), &real, &Method::GET, Purpose::Publish, &self.log);
-            if is_bypass || is_protected || is_script(&real) {
+            let candidate = Candidate { root: &root, named: &root.join(&name), real: &real, purpose: Purpose::Publish };
+            if is_bypass || candidate.is_protected(Some(request.head), &self.log) || is_script(&real) {
                 return Err(LookupError::Refused);
             }
 

@@ -42,14 +42,16 @@ impl Site {
             return empty(StatusCode::OK);
         }
 
-        let response = match self.root.find(request.uri().path(), request.method()) {
+        let (head, body) = request.into_parts();
+        let request = Request::from_parts(head, ());
+        let response = match self.root.find(&request) {
             Ok(Target::Script(script)) => Ok(self
-                .run(&script, request)
+                .run(&script, request.map(|()| body))
                 .await
                 .unwrap_or_else(|error| self.fail(StatusCode::BAD_GATEWAY, format_args!("{}: {error}", script.name)))),
-            Ok(Target::File(found)) => scrimp_files::send(found, &self.etags, request.map(drop))
-                .await
-                .map(|sent| sent.map(BodyExt::boxed_unsync)),
+            Ok(Target::File(found)) => {
+                scrimp_files::send(found, &self.etags, request).await.map(|sent| sent.map(BodyExt::boxed_unsync))
+            }
             Ok(Target::AddSlash) => add_slash(&request),
             Ok(Target::Nothing | Target::BehindUntrustedLink) => Ok(empty(StatusCode::NOT_FOUND)),
             Err(error) => Err(error),
@@ -159,7 +161,7 @@ fn with_body(started: Started, method: &Method, on_abort: impl FnOnce(&io::Error
 }
 
 /// Returns a redirect to the request's path with a trailing slash.
-fn add_slash(request: &Request<Incoming>) -> io::Result<Response<Body>> {
+fn add_slash(request: &Request<()>) -> io::Result<Response<Body>> {
     let is_reading = matches!(*request.method(), Method::GET | Method::HEAD);
     let mut response = empty(if is_reading { StatusCode::MOVED_PERMANENTLY } else { StatusCode::PERMANENT_REDIRECT });
 

@@ -8,10 +8,11 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use http::Method;
+use http::Request;
 use percent_encoding::percent_decode_str;
 use rustix::process::geteuid;
-use scrimp_files::{OnceLog, OpenedFile, htaccess, is_hidden};
+use scrimp_files::htaccess::{self, Candidate};
+use scrimp_files::{OnceLog, OpenedFile, is_hidden};
 use scrimp_sys::paths::{Purpose, Resolved, is_refusal};
 
 use crate::print_hint;
@@ -115,7 +116,7 @@ impl DocumentRoot {
             return Err(format!("the .htaccess of {} closes the whole site: {HINT}", root.directory.display()));
         }
 
-        match root.file(INDEX, &[], &Method::GET) {
+        match root.file(INDEX, &[], None) {
             Ok(Some(Target::Script(script))) if File::open(&script.file).is_ok() => Ok(root),
             Ok(None) if root.join(STATIC_INDEX).is_file() => Ok(root),
             Ok(None) => Err(format!("{} has no index.php: {HINT}", root.directory.display())),
@@ -148,8 +149,9 @@ impl DocumentRoot {
         }
     }
 
-    /// Returns the target of a percent-encoded path. Uses blocking disk I/O.
-    pub(crate) fn find(&self, escaped: &str, method: &Method) -> io::Result<Target> {
+    /// Returns the target of a request. Uses blocking disk I/O.
+    pub(crate) fn find(&self, request: &Request<()>) -> io::Result<Target> {
+        let escaped = request.uri().path();
         let Some(segments) = decode_segments(escaped) else { return Ok(Target::Nothing) };
         let has_slash = escaped.ends_with('/');
 
@@ -162,23 +164,25 @@ impl DocumentRoot {
 
             if !self.join(&path).is_dir() {
                 let rest = join_segments(&segments[at + 1..], has_slash);
-                return self.file(&path, &rest, method)?.map_or_else(|| self.front_controller(&path, method), Ok);
+                return self
+                    .file(&path, &rest, Some(request))?
+                    .map_or_else(|| self.front_controller(&path, request), Ok);
             }
         }
 
-        match self.index(&path, method)? {
+        match self.index(&path, request)? {
             Some(Target::BehindUntrustedLink) => Ok(Target::BehindUntrustedLink),
             Some(index) if has_slash => Ok(index),
             Some(_) => Ok(Target::AddSlash),
-            None => self.front_controller(&path, method),
+            None => self.front_controller(&path, request),
         }
     }
 
-    fn front_controller(&self, path: &str, method: &Method) -> io::Result<Target> {
-        let Some(Target::Script(script)) = self.file(INDEX, &[], method)? else {
+    fn front_controller(&self, path: &str, request: &Request<()>) -> io::Result<Target> {
+        let Some(Target::Script(script)) = self.file(INDEX, &[], Some(request))? else {
             let has_static_index = self.join(STATIC_INDEX).is_file();
-            let is_method_denied = matches!(self.file(INDEX, &[], &Method::GET)?, Some(Target::Script(_)));
-            let is_intact = has_static_index || is_method_denied;
+            let is_request_denied = matches!(self.file(INDEX, &[], None)?, Some(Target::Script(_)));
+            let is_intact = has_static_index || is_request_denied;
             return if is_intact { Ok(Target::Nothing) } else { Err(io::Error::other("index.php is gone")) };
         };
 
@@ -189,9 +193,9 @@ impl DocumentRoot {
         Ok(if starts_with_script { Target::Nothing } else { Target::Script(script) })
     }
 
-    fn index(&self, directory: &str, method: &Method) -> io::Result<Option<Target>> {
+    fn index(&self, directory: &str, request: &Request<()>) -> io::Result<Option<Target>> {
         for name in [INDEX, STATIC_INDEX] {
-            match self.file(&format!("{directory}{name}"), &[], method)? {
+            match self.file(&format!("{directory}{name}"), &[], Some(request))? {
                 None | Some(Target::Nothing) => {}
                 target => return Ok(target),
             }
@@ -200,9 +204,10 @@ impl DocumentRoot {
     }
 
     /// Looks up the file `name`, and returns how to serve it. `rest` is the part of the request's path after `name`.
-    /// Returns `None` if the file does not exist, or if it is a static file and `rest` is not empty.
-    fn file(&self, name: &str, rest: &[u8], method: &Method) -> io::Result<Option<Target>> {
-        self.examine(name, rest, method).or_else(|error| match error.kind() {
+    /// Returns `None` if the file does not exist, or if it is a static file and `rest` is not empty. Without a
+    /// `request`, only the denials count that hold for every GET.
+    fn file(&self, name: &str, rest: &[u8], request: Option<&Request<()>>) -> io::Result<Option<Target>> {
+        self.examine(name, rest, request).or_else(|error| match error.kind() {
             ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename => Ok(None),
             ErrorKind::PermissionDenied => {
                 self.log_unreadable(&self.join(name));
@@ -241,7 +246,7 @@ impl DocumentRoot {
         }
     }
 
-    fn examine(&self, name: &str, rest: &[u8], method: &Method) -> io::Result<Option<Target>> {
+    fn examine(&self, name: &str, rest: &[u8], request: Option<&Request<()>>) -> io::Result<Option<Target>> {
         let named = self.join(name);
         let found = self.resolve(&named)?;
         let real = found.path();
@@ -249,7 +254,8 @@ impl DocumentRoot {
             return Ok(Some(Target::Nothing));
         }
 
-        if htaccess::is_protected(&self.directory, &named, &real, method, self.purpose, &self.protections) {
+        let candidate = Candidate { root: &self.directory, named: &named, real: &real, purpose: self.purpose };
+        if candidate.is_protected(request, &self.protections) {
             return Ok(Some(Target::Nothing));
         }
 

@@ -1,28 +1,65 @@
-//! Parses the access control of a `.htaccess`, and decides which files are public. This module does no I/O.
+//! Parses the access control of a `.htaccess`, and decides which files are public.
 //!
 //! Apache has two kinds of access control, and a request must pass both: `Require`, and the older `Order`, `Allow` and
 //! `Deny`. For each kind, the last `<Files>` or `<FilesMatch>` section that matches a file overrides the directory.
+//! Any other section, such as `<If>`, can only close files, and so can the directives of `refusals`.
 //!
 //! scrimp checks no password and no address here. So a file that only some clients may read counts as closed.
 
-use std::collections::HashMap;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use fancy_regex::Regex;
 use http::Method;
-use parking_lot::Mutex;
 
-/// Maximum number of compiled patterns that are kept. A full cache is emptied.
-const CACHED_PATTERNS_MAX: usize = 256;
+use super::refusals::Refusals;
+use super::subject::Subject;
+use super::truth::Truth;
+use super::{expression, pattern, server};
 
 /// The access control of one `.htaccess`, for the requests of one method.
 #[derive(Default)]
 pub(super) struct Policy {
-    directory: Directives,
+    directory: Readings,
     /// The sections for single files, each with the pattern of their names.
-    sections: Vec<(Arc<Regex>, Directives)>,
-    /// Whether the file also has a restriction that scrimp does not apply, such as a `RewriteRule` with the flag `F`.
+    sections: Vec<(Arc<Regex>, Readings)>,
+    /// The whole file, followed by each section with a condition, in the order in which they begin.
+    blocks: Vec<Block>,
+    /// Whether the file also has a restriction that scrimp does not apply, such as `Deny from 192.0.2.1`.
     pub(super) has_other_restriction: bool,
+}
+
+/// The directives of the directory or of one section, read in two ways. A file is closed if either closes it.
+///
+/// Applications write their directives once for each version of Apache, in `<IfModule>` or `<IfVersion>`. [`AS_APACHE`]
+/// leaves out what Apache 2.4 skips, so that a grant there opens nothing. [`AS_WRITTEN`] has all of them, so that a
+/// denial for an older version still holds.
+type Readings = [Directives; 2];
+
+const AS_APACHE: usize = 0;
+const AS_WRITTEN: usize = 1;
+
+/// The directives that refuse a request while a condition holds.
+#[derive(Default)]
+struct Block {
+    /// The index of the block around this one.
+    outer: usize,
+    condition: Condition,
+    /// For `<ElseIf>` and `<Else>`, the index of the branch before this one.
+    previous: Option<usize>,
+    /// The access control, unless it is in [`Policy::directory`] or [`Policy::sections`].
+    access: Readings,
+    refusals: Refusals,
+}
+
+/// The condition of a section.
+#[derive(Default)]
+enum Condition {
+    #[default]
+    Always,
+    /// The name of the file matches this regular expression.
+    Name(String),
+    Expression(String),
+    Unknown,
 }
 
 /// The directives of the directory, or of one section. `None` for a kind that has no directive there.
@@ -63,21 +100,25 @@ enum Directive {
     SatisfyAny,
 }
 
-/// The requests to which the directives of a section apply.
+/// The requests to which the access control of a section applies.
 #[derive(Clone, Copy)]
 enum Scope {
     Directory,
     /// The files of the section with this index.
     Files(usize),
     OtherMethods,
-    /// A condition that scrimp cannot check.
-    Unknown,
+    /// Those for which the condition of the section's block holds.
+    Block,
 }
 
 /// A section that is open at the current line.
 #[derive(Clone, Copy)]
 struct OpenSection {
     scope: Scope,
+    /// The index of its block.
+    block: usize,
+    /// Whether Apache 2.4 reads it.
+    is_read: Truth,
     /// Whether it is inside `<RequireAll>`, where a grant overrides no other directive.
     requires_all: bool,
     /// Whether it is inside a `<Limit>` for GET that omits the request's method. Its denials still count, because a
@@ -87,11 +128,18 @@ struct OpenSection {
 
 impl Policy {
     pub(super) fn parse(text: &str, method: &Method) -> Self {
-        const TOP: OpenSection = OpenSection { scope: Scope::Directory, requires_all: false, only_denies: false };
+        const TOP: OpenSection = OpenSection {
+            scope: Scope::Directory,
+            block: 0,
+            is_read: Truth::Yes,
+            requires_all: false,
+            only_denies: false,
+        };
 
         let method = if method == Method::HEAD { "get".to_owned() } else { method.as_str().to_ascii_lowercase() };
-        let mut policy = Self::default();
+        let mut policy = Self { blocks: vec![Block::default()], ..Self::default() };
         let mut open: Vec<OpenSection> = Vec::new();
+        let mut last_branch = None;
 
         let joined = text.replace("\\\n", "");
         for line in joined.lines() {
@@ -100,9 +148,17 @@ impl Policy {
             let current = open.last().copied().unwrap_or(TOP);
 
             match words[..] {
+                ["</if" | "</elseif", ..] => last_branch = open.pop().map(|section| section.block),
                 [tag, ..] if tag.starts_with("</") => drop(open.pop()),
+                ["<elseif" | "<else", ..] => open.push(policy.open_branch(line, last_branch.take(), current)),
                 [tag, ..] if tag.starts_with('<') => open.push(policy.open_section(line, &words, &method, current)),
-                _ => policy.add_directive(&words, &method, current),
+                [name, ..] => {
+                    policy.add_directive(&words, &method, current);
+                    if current.is_read != Truth::No {
+                        policy.blocks[current.block].refusals.add(name, line, current.is_read == Truth::Maybe);
+                    }
+                }
+                [] => {}
             }
         }
         policy
@@ -110,35 +166,51 @@ impl Policy {
 
     /// Returns the section that `line` opens inside `outer`. `words` are those of the line, in lower case.
     fn open_section(&mut self, line: &str, words: &[&str], method: &str, outer: OpenSection) -> OpenSection {
-        let scope = match (words, outer.scope) {
-            (_, Scope::OtherMethods) => Scope::OtherMethods,
-            (["<requireall", ..], _) => return OpenSection { requires_all: true, ..outer },
-            // Applications use `<IfModule>` and `<IfVersion>` to write one denial for each version of Apache.
-            (["<ifmodule" | "<ifversion" | "<requireany", ..], scope) => scope,
-
-            (["<limit", methods @ ..], scope) if methods.contains(&method) => scope,
-            (["<limit", methods @ ..], _) if methods.contains(&"get") => {
-                return OpenSection { only_denies: true, ..outer };
+        match words {
+            ["<requireall", ..] => OpenSection { requires_all: true, ..outer },
+            ["<requireany", ..] => outer,
+            ["<ifmodule", ..] => OpenSection { is_read: outer.is_read & server::has_module(&argument(line)), ..outer },
+            ["<ifversion", ..] => {
+                OpenSection { is_read: outer.is_read & server::has_version(&argument(line)), ..outer }
             }
-            (["<limitexcept", methods @ ..], scope) if !methods.contains(&method) => scope,
-            (["<limit" | "<limitexcept", ..], _) => Scope::OtherMethods,
 
-            (["<filesmatch", ..] | ["<files", "~", ..], Scope::Directory) => self.add_section(&argument(line)),
-            (["<files", ..], Scope::Directory) => self.add_section(&wildcard_to_regex(&argument(line))),
-            _ => Scope::Unknown,
-        };
-        OpenSection { scope, ..outer }
+            ["<limit", methods @ ..] if methods.contains(&method) => outer,
+            ["<limit", methods @ ..] if methods.contains(&"get") => OpenSection { only_denies: true, ..outer },
+            ["<limitexcept", methods @ ..] if !methods.contains(&method) => outer,
+            ["<limit" | "<limitexcept", ..] => OpenSection { scope: Scope::OtherMethods, ..outer },
+
+            ["<filesmatch", ..] | ["<files", "~", ..] => self.open_files(argument(line), outer),
+            ["<files", ..] => self.open_files(pattern::from_wildcard(&argument(line)), outer),
+            ["<if", ..] => self.open_block(Condition::Expression(argument(line)), None, outer),
+            _ => self.open_block(Condition::Unknown, None, outer),
+        }
     }
 
-    fn add_section(&mut self, pattern: &str) -> Scope {
-        let Some(regex) = compile(pattern) else { return Scope::Unknown };
-        self.sections.push((regex, Directives::default()));
-        Scope::Files(self.sections.len() - 1)
+    /// Opens an `<ElseIf>` or `<Else>` that follows the block `previous`.
+    fn open_branch(&mut self, line: &str, previous: Option<usize>, outer: OpenSection) -> OpenSection {
+        let expression = argument(line);
+        let condition = if expression.is_empty() { Condition::Always } else { Condition::Expression(expression) };
+        self.open_block(condition, previous, outer)
+    }
+
+    fn open_files(&mut self, names: String, outer: OpenSection) -> OpenSection {
+        let regex = pattern::compile(&names);
+        let section = self.open_block(Condition::Name(names), None, outer);
+
+        let (Scope::Directory, Some(regex)) = (outer.scope, regex) else { return section };
+        self.sections.push((regex, Readings::default()));
+        OpenSection { scope: Scope::Files(self.sections.len() - 1), ..section }
+    }
+
+    fn open_block(&mut self, condition: Condition, previous: Option<usize>, outer: OpenSection) -> OpenSection {
+        self.blocks.push(Block { outer: outer.block, condition, previous, ..Block::default() });
+        let scope = if matches!(outer.scope, Scope::OtherMethods) { Scope::OtherMethods } else { Scope::Block };
+        OpenSection { scope, block: self.blocks.len() - 1, ..outer }
     }
 
     fn add_directive(&mut self, words: &[&str], method: &str, section: OpenSection) {
         let Some(directive) = Directive::parse(words, method, section.requires_all) else {
-            self.has_other_restriction |= is_other_restriction(words);
+            self.has_other_restriction |= matches!(words, ["deny", ..] | ["require", "not", ..]);
             return;
         };
 
@@ -147,31 +219,85 @@ impl Policy {
             return;
         }
 
-        match section.scope {
-            Scope::Directory => self.directory.add(directive),
-            Scope::Files(index) => self.sections[index].1.add(directive),
-            Scope::OtherMethods => {}
-            Scope::Unknown => self.has_other_restriction |= is_denial || directive == Directive::OrderAllowDeny,
+        let readings = match section.scope {
+            Scope::Directory => &mut self.directory,
+            Scope::Files(index) => &mut self.sections[index].1,
+            Scope::Block => &mut self.blocks[section.block].access,
+            Scope::OtherMethods => return,
+        };
+        readings[AS_WRITTEN].add(directive);
+        if section.is_read == Truth::Yes || (section.is_read == Truth::Maybe && is_denial) {
+            readings[AS_APACHE].add(directive);
         }
     }
 
     /// Whether no file of the directory is public.
     pub(super) fn closes_directory(&self) -> bool {
-        let any_name = wildcard_to_regex("*");
-        let for_all = self.merge(|regex, _| regex.as_str() == any_name);
-        for_all.deny() && self.sections.iter().all(|(_, section)| for_all.overridden_by(*section).deny())
+        let any_name = pattern::compile(&pattern::from_wildcard("*"));
+        let is_for_all = |regex: &Regex| any_name.as_ref().is_some_and(|any| any.as_str() == regex.as_str());
+
+        [AS_APACHE, AS_WRITTEN].into_iter().any(|reading| {
+            let for_all = self.merge(reading, |regex, _| is_for_all(regex));
+            for_all.deny() && self.sections.iter().all(|(_, section)| for_all.overridden_by(section[reading]).deny())
+        })
     }
 
-    /// Whether the file `name`, in the directory or below it, is not public.
+    /// Whether the file `name`, in the directory or below it, is closed to every request.
     pub(super) fn closes_file(&self, name: &str) -> bool {
         // A match fails only if it backtracks too much. Then assume the result that keeps the file closed.
-        self.merge(|regex, section| regex.is_match(name).unwrap_or_else(|_| section.deny())).deny()
+        let applies = |regex: &Regex, section: Directives| regex.is_match(name).unwrap_or_else(|_| section.deny());
+        [AS_APACHE, AS_WRITTEN].into_iter().any(|reading| self.merge(reading, applies).deny())
     }
 
-    /// Returns the directives of the directory, overridden by each section that `applies`.
-    fn merge(&self, applies: impl Fn(&Regex, Directives) -> bool) -> Directives {
-        let matching = self.sections.iter().filter(|(regex, section)| applies(regex, *section));
-        matching.fold(self.directory.effective(), |merged, (_, section)| merged.overridden_by(*section))
+    /// Returns the directives of the directory in one `reading`, overridden by each section that `applies`.
+    fn merge(&self, reading: usize, applies: impl Fn(&Regex, Directives) -> bool) -> Directives {
+        let matching = self.sections.iter().filter(|(regex, section)| applies(regex, section[reading]));
+        matching
+            .fold(self.directory[reading].effective(), |merged, (_, section)| merged.overridden_by(section[reading]))
+    }
+
+    /// Whether [`Self::refuses`] can hold for any request.
+    pub(super) fn may_refuse(&self) -> bool {
+        self.blocks.iter().any(|block| block.denies() || !block.refusals.is_empty())
+    }
+
+    /// Returns whether a rule, or a denial with a condition, refuses a request. Blocks on disk I/O.
+    pub(super) fn refuses(&self, subject: &Subject<'_>) -> Truth {
+        // For each block: whether it applies, and whether it or an earlier branch of its `<If>` does.
+        let mut results: Vec<(Truth, Truth)> = Vec::new();
+        let mut refused = Truth::No;
+
+        for block in &self.blocks {
+            let holds = block.condition.evaluate(subject);
+            let is_inside = results.get(block.outer).map_or(Truth::Yes, |(applies, _)| *applies);
+            let is_taken = block.previous.and_then(|at| results.get(at)).map_or(Truth::No, |(_, is_taken)| *is_taken);
+            let applies = is_inside & !is_taken & holds;
+            results.push((applies, is_taken | holds));
+
+            if applies != Truth::No {
+                refused = refused | (applies & (Truth::from(block.denies()) | block.refusals.refuse(subject)));
+            }
+        }
+        refused
+    }
+}
+
+impl Block {
+    fn denies(&self) -> bool {
+        self.access.iter().any(|directives| directives.effective().deny())
+    }
+}
+
+impl Condition {
+    fn evaluate(&self, subject: &Subject<'_>) -> Truth {
+        match self {
+            Self::Always => Truth::Yes,
+            Self::Name(names) => {
+                pattern::matches(names, false, &subject.file.file_name().unwrap_or_default().to_string_lossy())
+            }
+            Self::Expression(text) => expression::evaluate(text, subject),
+            Self::Unknown => Truth::Maybe,
+        }
     }
 }
 
@@ -225,44 +351,16 @@ impl Directive {
     }
 }
 
-/// Whether a directive refuses single addresses, or paths by a pattern.
-fn is_other_restriction(words: &[&str]) -> bool {
-    match words {
-        ["deny", ..] | ["require", "not", ..] | ["redirect" | "redirectmatch", "403" | "404", ..] => true,
-        ["rewriterule", .., flags] => flags.split(['[', ',', ']']).any(|flag| flag == "f"),
-        _ => false,
-    }
-}
-
-/// Returns the pattern in a line such as `<Files ~ "\.sql$">`. Like Apache, ignores the text after the last `>`, and
+/// Returns the argument in a line such as `<Files ~ "\.sql$">`. Like Apache, ignores the text after the last `>`, and
 /// reads two backslashes as one.
 fn argument(line: &str) -> String {
     let tag = line.rsplit_once('>').map_or(line, |(tag, _)| tag);
     let rest = tag.trim().split_once(char::is_whitespace).map_or("", |(_, rest)| rest.trim());
     let pattern = rest.strip_prefix('~').filter(|after| after.starts_with(char::is_whitespace)).unwrap_or(rest);
-    pattern.trim().trim_matches(['"', '\'']).replace(r"\\", r"\")
-}
 
-fn wildcard_to_regex(wildcard: &str) -> String {
-    let escaped = fancy_regex::escape(wildcard);
-    let replacements = [(r"\*", ".*"), (r"\?", "."), (r"\[!", "[^"), (r"\[\^", "[^"), (r"\[", "["), (r"\]", "]")];
-    let pattern = replacements.iter().fold(escaped.into_owned(), |pattern, (from, to)| pattern.replace(from, to));
-    format!("(?s)^{pattern}$")
-}
-
-/// Compiles a pattern, or returns `None` if it is invalid. The result is cached, because each request parses the file.
-fn compile(pattern: &str) -> Option<Arc<Regex>> {
-    static CACHE: LazyLock<Mutex<HashMap<String, Option<Arc<Regex>>>>> = LazyLock::new(Mutex::default);
-
-    let mut cache = CACHE.lock();
-    if let Some(known) = cache.get(pattern) {
-        return known.clone();
-    }
-
-    if cache.len() >= CACHED_PATTERNS_MAX {
-        cache.clear();
-    }
-    cache.entry(pattern.to_owned()).or_insert_with(|| Regex::new(pattern).ok().map(Arc::new)).clone()
+    let pattern = pattern.trim();
+    let unquoted = pattern.strip_circumfix('"', '"').or_else(|| pattern.strip_circumfix('\'', '\''));
+    unquoted.unwrap_or_else(|| pattern.trim_matches(['"', '\''])).replace(r"\\", r"\").replace("\\\"", "\"")
 }
 
 #[cfg(test)]
@@ -353,12 +451,8 @@ mod tests {
     #[test]
     fn other_restriction_is_noticed_and_closes_nothing() {
         for (lines, is_restricted) in [
-            ("RewriteRule ^logs - [NC,F]", true),
-            ("<If \"%{QUERY_STRING} =~ /a/\">;Require all denied;</If>", true),
             ("<RequireAll>;Require all granted;Require not ip 192.0.2.1;</RequireAll>", true),
-            ("<FilesMatch (>;Require all denied;</FilesMatch>", true),
             ("Deny from 192.0.2.1", true),
-            ("RedirectMatch 403 .*", true),
             ("Order allow,deny;Allow from all", false),
             ("Require all granted", false),
             ("# Require all denied;RewriteRule . index.php;</Files>", false),

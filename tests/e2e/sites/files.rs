@@ -300,6 +300,9 @@ fn protected_directories_and_backups_of_scripts_are_not_served() {
     fs::write(root.join("lib/.htaccess"), "<FilesMatch \"\\.sql$\">\nRequire all denied\n</FilesMatch>").unwrap();
     fs::write(root.join("office/.htaccess"), "Deny from all\nAllow from 192.0.2.1").unwrap();
     symlink("data/old", root.join("link")).unwrap();
+    write(&root, &["shop/logs/a.txt", "shop/draft.html", "shop/old/index.html"]);
+    let rules = "RewriteRule ^logs/ - [F]\nRewriteRule ^draft.html - [G]\nRedirect 404 /shop/old";
+    fs::write(root.join("shop/.htaccess"), rules).unwrap();
 
     let at = cluster.listen();
     let lb = cluster.balancer("lb", "");
@@ -311,7 +314,9 @@ fn protected_directories_and_backups_of_scripts_are_not_served() {
     {
         assert_eq!(get(at, "site", path), "404", "{path}");
     }
-    assert_eq!(get(at, "site", "/lib/old/dump.sql"), "404");
+    for path in ["/lib/old/dump.sql", "/shop/logs/a.txt", "/shop/draft", "/shop/old", "/shop/old/"] {
+        assert_eq!(get(at, "site", path), "404", "{path}");
+    }
     for name in ["mixed/a.css", "a.php.html"] {
         assert_eq!(get(at, "site", &format!("/{name}")), name);
     }

@@ -57,7 +57,7 @@ const PROTECTIONS: [(&str, &str); 5] = [
     ("data/docs", "Require all granted"),
     ("admin/data", "Deny from all"),
     ("../shared/data", "Require all denied"),
-    ("up", "<FilesMatch \"php$\">\nRequire all denied\n</FilesMatch>\nRewriteRule ^logs - [F]"),
+    ("up", "<FilesMatch \"php$\">\nRequire all denied\n</FilesMatch>\nDeny from 192.0.2.1"),
 ];
 /// Files that may be sent, but must not run.
 const UPLOADS: [&str; 6] =
@@ -320,6 +320,36 @@ fn rest_of_a_path_belongs_to_the_script() {
     {
         assert_eq!(php.outcome(path), "404", "{path}");
     }
+}
+
+#[test]
+#[ignore = "interop: needs PHP-FPM"]
+fn rules_and_conditions_of_a_htaccess_refuse_requests() {
+    const RULES: &str = r#"RewriteEngine on
+        RewriteCond %{QUERY_STRING} (\<|%3C)script [NC]
+        RewriteRule .* index.php [F]
+        RewriteRule ^(up|internal)/ - [R=404,L]
+        RedirectMatch gone ^/page\.php
+        <If "%{REQUEST_URI} =~ m#^/admin/# && -z %{HTTP:X-Office}">
+            Require all denied
+        </If>
+        <Files index.html>
+            Require all denied
+            <IfModule !mod_authz_core.c>
+                Require all granted
+            </IfModule>
+        </Files>"#;
+
+    let php = Php::start("");
+    fs::write(php.directory.path().join("v1/.htaccess"), RULES).unwrap();
+
+    let closed = "/?%3cscript /post/1?%3cscript /up/a.jpg /internal/1 /page.php /admin/ /admin/a.jpg /docs/index.html";
+    for (expected, paths) in [("404", closed), ("index.php", "/ /post/1?a=b"), ("200", "/a.jpg /a.jpg?v=1")] {
+        for path in paths.split(' ') {
+            assert_eq!(php.outcome(path), expected, "{path}");
+        }
+    }
+    assert!(php.ask("GET /admin/a.jpg HTTP/1.0\r\nx-office: 1").contains(" 200 "));
 }
 
 #[test]

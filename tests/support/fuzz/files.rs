@@ -91,7 +91,7 @@ pub(super) fn check(bytes: &[u8]) {
     };
 
     let mut text = String::new();
-    match site.find(FileRequest { path: &path, prefix: None, accepts_html: true }) {
+    match site.find(FileRequest { path: &path, prefix: None, accepts_html: true, head: &http::Request::default() }) {
         Ok(mut found) => _ = found.file.read_to_string(&mut text).unwrap(),
         Err(LookupError::Absent | LookupError::Refused | LookupError::Private(_)) => return,
         Err(LookupError::Directory(to)) => {
