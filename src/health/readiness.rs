@@ -4,6 +4,7 @@
 //! - It is not leaving.
 //! - It reaches a ready backend. A busy one counts: it would be just as busy behind another balancer.
 //! - It accepts clients: it has an open port, or nginx or HAProxy runs. It has port 443 if another one serves HTTPS.
+//! - It is not full: it has not been at its connection limit for long, without admitting clients.
 //! - It serves every certificate that another balancer serves. So the first balancer needs none.
 //! - With `[lb.dns]` or `[lb.floating-ip]`, clients can reach it: see `readiness/failover.rs`.
 //!
@@ -64,6 +65,7 @@ const APPS_MAX: usize = 512;
 
 /// The facts on which readiness depends.
 #[derive(Debug, Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent fact")]
 pub struct Facts<'a> {
     /// Whether this balancer is about to stop, because of a signal or a termination notice.
     pub is_leaving: bool,
@@ -71,6 +73,8 @@ pub struct Facts<'a> {
     pub reaches_backend: bool,
     /// Whether this balancer accepts client connections: see [`accepts_clients`].
     pub accepts_clients: bool,
+    /// Whether the proxy has long been at its connection limit, and admits no new client.
+    pub is_full: bool,
     /// The state of port 443.
     pub https: Https,
     /// The certificates that this balancer serves.
@@ -223,6 +227,9 @@ pub enum Obstacle {
     /// The balancer accepts no clients.
     #[error("it has no open port")]
     NoPort,
+    /// The balancer has long been at its connection limit.
+    #[error("it has no room for new clients")]
+    Full,
     /// Another balancer serves HTTPS, and this one cannot listen at port 443.
     #[error("it cannot listen at port 443")]
     NoHttps,
@@ -263,6 +270,7 @@ impl Obstacle {
                 let bits = if address.is_ipv4() { 32 } else { 128 };
                 format!("run `ip addr add {address}/{bits} dev lo`, and make that permanent")
             }
+            Self::Full => "raise lb.limits.connections or the descriptor limit".to_owned(),
             Self::NoHttps => "find the program that has it with `ss -ltnp`, and stop it".to_owned(),
             Self::NotBound(_) => "add it to lb.bind, and restart scrimp".to_owned(),
             Self::NotAtAnchor(_) => "add the Droplet's anchor address to lb.bind, and restart scrimp".to_owned(),
@@ -288,6 +296,9 @@ impl Facts<'_> {
         }
         if !self.accepts_clients {
             return Some(Obstacle::NoPort);
+        }
+        if self.is_full {
+            return Some(Obstacle::Full);
         }
 
         // A closed port 443 makes this balancer unready only if another balancer serves HTTPS. If none does, the
@@ -466,6 +477,7 @@ pub(crate) mod tests {
         is_leaving: false,
         reaches_backend: true,
         accepts_clients: true,
+        is_full: false,
         https: Https::Unused,
         certificates: &NO_NAMES,
         others: &[],
@@ -503,6 +515,7 @@ pub(crate) mod tests {
             (Facts { is_leaving: true, ..FINE }, Obstacle::Leaving),
             (Facts { reaches_backend: false, ..FINE }, Obstacle::NoBackend),
             (Facts { accepts_clients: false, ..FINE }, Obstacle::NoPort),
+            (Facts { is_full: true, ..FINE }, Obstacle::Full),
         ];
 
         for (facts, obstacle) in broken {

@@ -244,6 +244,7 @@ impl Worker {
                 admission.confirm(usage);
             }
         }
+        admission.note_admitted();
         true
     }
 

@@ -177,6 +177,8 @@ pub struct ProxyCounters {
     /// Client connections closed at once, because the connection limit was reached and the queue of waiting clients was
     /// full.
     pub connections_refused: Counter,
+    /// Whether the proxy has long been at its connection limit, and admits no new client.
+    pub is_full: watch::Sender<bool>,
     /// Client connections and TLS handshakes that were evicted to make room for another client.
     pub connections_ended: Counter,
     /// Client connections that were evicted because the memory budget was exceeded.

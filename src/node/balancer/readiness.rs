@@ -32,6 +32,8 @@ pub(super) struct Inputs {
     pub(super) files: watch::Receiver<Arc<Vec<CertificateReport>>>,
     /// The ports of the proxy. `None` in generate mode.
     pub(super) ports: Option<watch::Receiver<Arc<Vec<ListenReport>>>>,
+    /// Whether the proxy admits no new client. `None` in generate mode.
+    pub(super) is_full: Option<watch::Receiver<bool>>,
     /// The state of generate mode. `None` in proxy mode.
     pub(super) generate: Option<watch::Receiver<Arc<GenerateReport>>>,
     pub(super) failover: Observations,
@@ -41,10 +43,12 @@ pub(super) struct Inputs {
 
 /// Keeps the readiness and the certificates in this balancer's state up to date. Never returns.
 pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
-    let Inputs { mut roster, mut pools, mut managed, mut files, ports, generate, mut failover, mut losses } = inputs;
+    let Inputs { mut roster, mut pools, mut managed, mut files, ports, is_full, generate, mut failover, mut losses } =
+        inputs;
 
-    // `ports` is `None` in generate mode, and `generate` in proxy mode. Replace the missing one with a closed channel
-    // that holds an empty report.
+    // `ports` and `is_full` are `None` in generate mode, and `generate` in proxy mode. Replace a missing one with a closed
+    // channel that holds an empty report.
+    let mut is_full = is_full.unwrap_or_else(|| watch::channel(false).1);
     let mut ports = ports.unwrap_or_else(|| watch::channel(Arc::default()).1);
     let mut generate = generate.unwrap_or_else(|| watch::channel(Arc::default()).1);
 
@@ -69,6 +73,7 @@ pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
             is_leaving: roster.get_and_update().this_node().is_some_and(|me| me.is_stopping || !me.state.is_active()),
             reaches_backend: reaches_backend(&newest_pools),
             accepts_clients: accepts_clients(&newest_pools, &newest_ports, &generated),
+            is_full: is_full.get_and_update(),
             https: Https::new(&newest_pools, &certificates, &newest_ports, &generated),
             certificates: &certificates,
             others: &others.get_and_update(),
@@ -104,6 +109,7 @@ pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
             Ok(()) = managed.changed() => {}
             Ok(()) = files.changed() => {}
             Ok(()) = ports.changed() => {}
+            Ok(()) = is_full.changed() => {}
             Ok(()) = generate.changed() => {}
             Ok(()) = others.changed() => {}
             Ok(()) = losses.changed() => {}

@@ -268,6 +268,7 @@ impl Startup {
             managed: sources.managed.clone(),
             files: certificates.files.reports(),
             ports: sources.listeners.clone(),
+            is_full: sources.proxy_counters.as_ref().map(|counters| counters.is_full.subscribe()),
             generate: sources.generate.clone(),
             failover: probes::start(node, failover, witnessed),
             losses: failover.losses.subscribe(),

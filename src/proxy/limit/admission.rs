@@ -88,6 +88,8 @@ pub(crate) struct Admission {
     waiting: AtomicUsize,
     /// How many of the open client connections have a provisional slot.
     provisional: AtomicUsize,
+    /// Whether a client has got a regular slot since the last call of [`Self::take_has_admitted`].
+    has_admitted: AtomicBool,
     /// Number of backend connections beyond the one reserved per client.
     extra: AtomicUsize,
     pub(crate) flows: AtomicUsize,
@@ -246,6 +248,16 @@ impl Admission {
         }
     }
 
+    /// Records that a client has got a regular slot.
+    pub(crate) fn note_admitted(&self) {
+        self.has_admitted.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether a client has got a regular slot since the last call.
+    pub(crate) fn take_has_admitted(&self) -> bool {
+        self.has_admitted.swap(false, Ordering::Relaxed)
+    }
+
     /// Marks the start of a graceful shutdown. Connections accepted from now on are counted separately, so that the
     /// shutdown can wait for the earlier ones on their own.
     pub(crate) fn begin_drain(&self) {
@@ -335,13 +347,14 @@ impl Slot {
     /// Takes a free slot for a client at `address`, or returns `None` at the limit. `address` is `None` for a trusted
     /// proxy, which forwards many clients.
     pub(crate) fn take(admission: &Arc<Admission>, address: Option<IpAddr>) -> Option<Self> {
-        Self::take_below(admission, address, admission.limit())
+        Self::take_below(admission, address, admission.limit()).inspect(|_| admission.note_admitted())
     }
 
     /// Takes the slot of an evicted connection. That one may still be closing, so the number of connections may briefly
     /// exceed the limit.
     pub(crate) fn take_over(admission: &Arc<Admission>, address: Option<IpAddr>) -> Option<Self> {
         Self::take_below(admission, address, admission.limit() + admission.waiting_max)
+            .inspect(|_| admission.note_admitted())
     }
 
     /// Takes a provisional slot above the limit, or returns `None` if none is left. These slots use three quarters of

@@ -1,5 +1,5 @@
 //! Monitors the proxy's memory budget and connection limits, and reports a problem in the status while clients wait
-//! or are evicted because of them.
+//! or are evicted because of them. Also decides whether the proxy is full, so that the balancer is not ready.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use scrimp_report::ProxyCounters;
 use scrimp_report::problem::{Alerting, Kind, Problem};
+use scrimp_sys::watch::SendIfNew as _;
 use tokio::time::{Instant, sleep};
 
 use crate::limit::admission::Admission;
@@ -25,11 +26,16 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the status keeps reporting a shortage of memory or connections after the last client was evicted.
 const PROBLEM_STAYS: Duration = Duration::from_secs(10);
 
+/// For how many checks the proxy must admit no client to count as full, and for how many it must admit clients to
+/// recover. A short peak must not move a floating IP or DNS record.
+const FULL_CHECKS: u8 = 10;
+
 /// Periodically enforces the memory budget and reports shortages of memory or connections, until the proxy stops.
 pub(crate) async fn run(shared: Arc<Shared>) {
     let memory = &shared.memory;
     let mut crowding = Crowding::default();
     let mut queueing = Queueing::default();
+    let mut fullness = Fullness::default();
 
     while shared.stop.run_until_cancelled(sleep(CHECK_INTERVAL)).await.is_some() {
         // Evict connections here too if the memory budget is exceeded. Normally connections do that when polled, but
@@ -43,6 +49,10 @@ pub(crate) async fn run(shared: Arc<Shared>) {
         let has_evicted = crowding.is_recent(&shared.counters);
         let has_queued = queueing.persists(&shared.admission);
         CONNECTIONS_SHORT.set((has_evicted || has_queued).then(|| connections_problem(&shared)));
+
+        let admission = &shared.admission;
+        let has_room = admission.take_has_admitted() || admission.has_regular_slot();
+        shared.counters.is_full.send_if_new(fullness.update(has_room, admission.has_waiting_clients()));
 
         if is_short {
             // Return the memory of evicted clients to the kernel now, without waiting for the workers' next sweep.
@@ -131,5 +141,53 @@ impl Queueing {
             self.last = Some(Instant::now());
         }
         self.last.is_some()
+    }
+}
+
+/// Detects that the proxy admits hardly any new client. One that is at its limit, but keeps admitting clients as others
+/// leave or are evicted, is only busy.
+#[derive(Default)]
+struct Fullness {
+    /// Whether a client has waited, and there has been no room since. This outlasts that client, because a balancer that
+    /// is not ready may get no others.
+    is_blocked: bool,
+    /// Rises with each check at which the proxy is blocked, up to [`FULL_CHECKS`], and falls with each other one.
+    level: u8,
+    is_full: bool,
+}
+
+impl Fullness {
+    /// Returns whether the proxy is full. `has_room` is whether it has a free slot, or has admitted a client since the
+    /// last check.
+    fn update(&mut self, has_room: bool, has_waiting_clients: bool) -> bool {
+        self.is_blocked = !has_room && (self.is_blocked || has_waiting_clients);
+        self.level = if self.is_blocked { FULL_CHECKS.min(self.level + 1) } else { self.level.saturating_sub(1) };
+        self.is_full = self.level == FULL_CHECKS || (self.is_full && self.level > 0);
+        self.is_full
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns `F` for each check at which the proxy is full. In `checks`, `w` means that clients wait in vain, `q` that
+    /// there is no room and no new client, and `.` that clients are admitted.
+    fn course(checks: &str) -> String {
+        let mut fullness = Fullness::default();
+        checks.chars().map(|check| if fullness.update(check == '.', check != 'q') { 'F' } else { '-' }).collect()
+    }
+
+    #[test]
+    fn only_a_lasting_blockage_makes_the_proxy_full() {
+        for (checks, expected) in [
+            ("wwwwwwwww.........wwwww", "-----------------------"),
+            ("w.w.w.w.w.w.w.w.w.w.w.w", "-----------------------"),
+            ("qqqqqqqqqqqqqqqqqqqqqqq", "-----------------------"),
+            ("wqqqqqqqqqqq...........", "---------FFFFFFFFFFFF--"),
+            ("wwww.wwww.wwww.wwww.www", "-------------FFFFFFFFFF"),
+        ] {
+            assert_eq!(course(checks), expected, "{checks}");
+        }
     }
 }

@@ -321,6 +321,35 @@ fn balancer_at_which_clients_wait_reports_it_and_alerts() {
     }
 }
 
+#[test]
+fn full_balancer_is_not_ready_until_it_has_room() {
+    let check = |names: &[&str]| {
+        let origin = websocket_origin();
+        let site = Site::new("limits.connections = 5");
+        let app = |name| format!("{name}:{},listen={},domain={name}.example", origin.port(), site.listen.port());
+        let apps: Vec<String> = names.iter().map(app).collect();
+        let _backend = site.cluster.backend("b1", &Vec::from_iter(apps.iter().map(String::as_str)));
+        let readyz = || site.lb.get("/readyz").unwrap().0;
+        let is_shown_full = || site.lb.command("members").1.contains("no room for new clients");
+        names.iter().for_each(|name| site.lb.wait_ready_backends(name, 1));
+
+        let clients: Vec<Wire> = (1..=5).map(|host| open_websocket(&site, [127, 0, 1, host]).unwrap()).collect();
+        let mut visitor = site.send_from([127, 0, 1, 6], "GET / HTTP/1.1\r\nhost: a.example\r\n\r\n");
+        eventually("/readyz fails", || readyz() == 503);
+        eventually("the failover knows the reason", is_shown_full);
+
+        drop(clients);
+        assert_eq!(visitor.response().text(), "web");
+        eventually("the balancer is ready again", || readyz() == 200 && !is_shown_full());
+    };
+
+    // With a second site, a new client waits in a provisional slot.
+    std::thread::scope(|scope| {
+        scope.spawn(|| check(&["a"]));
+        check(&["a", "b"]);
+    });
+}
+
 /// Starts an application that sends as much as its clients take.
 fn fountain(head: &'static str) -> Origin {
     Origin::start(move |mut stream| {

@@ -580,6 +580,7 @@ impl World {
             is_leaving: state.is_leaving,
             reaches_backend: *has_backend,
             accepts_clients: true,
+            is_full: false,
             https: readiness::Https::Unused,
             certificates: &certificates,
             others: &run.others,
