@@ -21,6 +21,9 @@ const WARNINGS_MAX: usize = 10;
 /// The protocols for which nginx uses its gRPC module, which has fewer features than its proxy module.
 const HTTP2_PROTOCOLS: [&str; 2] = ["h2c", "h2"];
 
+/// The part of `max-body` that HAProxy lacks. It cannot count the bytes of a body while it relays them.
+const CHUNKED_MAX_BODY: AppKey = AppKey { name: "max-body for chunked uploads", is_required: false };
+
 /// Tells which settings a template applies, without rendering it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TemplateSupport {
@@ -51,6 +54,10 @@ impl TemplateSupport {
         }
         if app.settings.policy == Some(PolicyName::Cookie) && transport == Transport::Http {
             keys.insert(COOKIE);
+        }
+
+        if self.source == TemplateSource::Haproxy && keys.iter().any(|key| key.name == "max-body") {
+            keys.insert(CHUNKED_MAX_BODY);
         }
 
         keys.retain(|key| !self.declaration.has(key.name) || self.program_lacks(key.name, app));

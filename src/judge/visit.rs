@@ -477,8 +477,9 @@ impl<'a> Visit<'a> {
         }
     }
 
-    /// Continues with a response that the balancer would send itself.
+    /// Continues with a response that the balancer would send itself. No rule's header replaces its `location`.
     fn respond(&mut self, status: u16, location: Option<String>) -> VisitStep {
+        self.rewrite.fixed.take_if(|_| location.is_some());
         let host = self.address.host.clone().unwrap_or_else(|| "localhost".to_owned());
         self.record(Response { status, host, location, cookies: Vec::new() })
     }

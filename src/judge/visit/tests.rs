@@ -85,6 +85,7 @@ fn settings_apply_as_on_a_balancer() {
         ("domain=a.test domain=b.test canonical=b.test", "a.test/x?y", "shop b.test/x?y, returns 200"),
         ("domain=a.test path=/api strip-path=true", "a.test/api", "shop a.test/, returns 200"),
         ("domain=a.test rule=/x redirect=/y", "a.test/x", "shop a.test/y, returns 200"),
+        ("domain=a.test rule=/x redirect=/y header=Location:/x", "a.test/x", "shop a.test/y, returns 200"),
         ("domain=a.test rule=/x respond=503", "a.test/x", "returns 503"),
         ("domain=a.test rule=/x respond=302 header=Location:/x", "a.test/x", "redirects in a loop"),
         ("domain=a.test rule=/x redirect=https://elsewhere.test/", "a.test/x", "returns 301"),

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
 use serde_json::Value;
+use support::haproxy::Haproxy;
 use support::hosts::{GOSSIP_PORT, Lab};
 use support::nginx::Nginx;
 use support::node::{Cluster, http_get, scrimp};
@@ -124,6 +125,23 @@ fn open_port_is_printed_by_each_deploy_and_alerts_once() {
     eventually("the recovery has arrived", || alerts.lock().unwrap().len() > 1);
     assert_eq!(*alerts.lock().unwrap(), ["problem", "resolved"]);
     assert_eq!(lb.log().lines().filter(|line| line.contains(&open) && !line.contains("resolved")).count(), 1);
+}
+
+#[test]
+#[ignore = "needs root for the users of the sites, and HAProxy"]
+fn deploy_behind_haproxy_prints_that_chunked_uploads_have_no_limit() {
+    require::root();
+    let lab = Lab::public(&["lb", "web"]);
+    let haproxy = lab.inside("lb", Haproxy::start);
+    let config = haproxy.config();
+    let (target, check, reload) = (config.target, config.check.unwrap(), config.reload);
+    let reload = reload.map_or_default(|reload| format!("reload = {reload:?}"));
+    let generate = format!("template = 'haproxy'\ntarget = {target:?}\ncheck = {check:?}\n{reload}");
+    let machines = Machines::start(lab, &format!("[lb]\nmode = 'generate'\n[lb.generate]\n{generate}"));
+
+    let ignored = "balancer lb ignores `max-body for chunked uploads` of application flows: its template lacks that";
+    assert_eq!(machines.deploy("r1", "127.0.0.1", "port = 8080\nmax-body = '1MB'"), [ignored]);
+    assert_eq!(machines.deploy("r2", "127.0.0.1", "port = 8080\nmax-body = 'off'"), [""; 0]);
 }
 
 #[test]

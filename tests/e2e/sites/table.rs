@@ -34,6 +34,9 @@ rule = [
     { path = "/about", redirect = "/company?from=about#top" },
     { path = "/legacy", redirect = "/*" },
     { path = "/sale", redirect = "/offers", headers = { Location = "/offers" } },
+    { path = "/shop", headers = { Location = "/elsewhere" } },
+    { path = "/outlet", redirect = "/offers", headers = { Location = "/elsewhere" } },
+    { path = "/bare", headers = { Location = "" } },
     { path = "/upload", max-body = "off" },
     { path = "/slow", response-timeout = "1s" },
     { path = "/login", rate = "1/m", burst = 2 },
@@ -78,6 +81,11 @@ const CASES: &[Case] = &[
     (OUTSIDER, &["POST /admin", "Host: WWW.shop.example:8000"], 308, &["location: http://shop.example:8000/admin"]),
     (PROXY, &["GET /", WWW, "X-Forwarded-Proto: https"], 301, &["location: https://shop.example/"]),
     (OUTSIDER, &["GET /", "Host: Shop.Example.:8000"], 200, &[]),
+    // A rule's Location is for the application's responses, and changes no redirect of the balancer.
+    (OUTSIDER, &["GET /shop"], 200, &["location: /elsewhere"]),
+    (OUTSIDER, &["GET /shop", WWW], 301, &["location: http://shop.example/shop", "!location: /elsewhere"]),
+    (OUTSIDER, &["GET /bare", WWW], 301, &["location: http://shop.example/bare"]),
+    (OUTSIDER, &["GET /outlet"], 301, &["location: /offers", "!location: /elsewhere"]),
     // clients
     (OUTSIDER, &["GET /admin", LOGIN], 403, &[]),
     (OUTSIDER, &["GET /admin", LOGIN, "X-Forwarded-For: 198.51.100.1"], 403, &[]),
