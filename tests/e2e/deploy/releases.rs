@@ -1,8 +1,9 @@
 //! Edited, closed and unreadable releases, on a machine where each site and the backend have their own users.
 
-use std::fs;
 use std::net::SocketAddr;
 use std::process::Command;
+use std::time::Duration;
+use std::{fs, thread};
 
 use support::node::{Cluster, Node, http_get};
 use support::{Running, eventually, program, require};
@@ -27,7 +28,7 @@ const BACKEND: &str = "exec setpriv --reuid 2000 --regid 2000 --clear-groups \
 /// A balancer, and a backend that takes its sites from `/etc/scrimp`.
 struct Machine {
     _backend: Running,
-    _lb: Node,
+    lb: Node,
     listen: SocketAddr,
     _cluster: Cluster,
 }
@@ -49,7 +50,7 @@ impl Machine {
         let backend = Running(shell(BACKEND).env("STATE_DIRECTORY", "/run/scrimp-backend").spawn().unwrap());
         lb.wait_alive(&["a", "lb"]);
         eventually("the backend responds", || shell("scrimp reload").output().unwrap().status.success());
-        Self { _backend: backend, _lb: lb, listen: cluster.listen(), _cluster: cluster }
+        Self { _backend: backend, lb, listen: cluster.listen(), _cluster: cluster }
     }
 
     /// Returns the table of an application at the domain `NAME.test`.
@@ -293,4 +294,40 @@ fn deploy_warns_of_files_that_visitors_cannot_get() {
 
     let warning = deploy("docs");
     assert!(warning.contains(" for /srv/docs/v1/public/build, /srv/docs/v1/public/own.css, because "), "{warning}");
+}
+
+#[test]
+#[ignore = "needs root for the users of the sites"]
+fn dropped_domain_is_served_until_no_rollback_can_come() {
+    let machine = Machine::start();
+    let site = web_program("shop", "shop", "") + &machine.app("shop", "");
+    create_release("/srv/v1", &site);
+    create_release("/srv/v3", &site.replace("shop.test", "store.test"));
+    expect("scrimp deploy shop /srv/v1", 0);
+
+    // This release exits in its trial, long after the balancer has confirmed it.
+    create_release("/srv/v2", &site.replace("shop.test", "store.test").replace("exec ", "exec timeout 6 "));
+
+    // Returns the changing statuses of the old domain during a command, and once after it.
+    let statuses_during = |command: &str, exit_status: i32| {
+        let mut statuses = Vec::new();
+        thread::scope(|scope| {
+            let deploy = scope.spawn(|| expect(command, exit_status));
+            let mut is_finished = false;
+            while !is_finished {
+                is_finished = deploy.is_finished();
+                statuses.push(http_get(machine.listen, "shop.test", "/").unwrap().0);
+
+                let problems = machine.lb.json("/v1/status")["problems"].to_string();
+                assert!(!problems.contains("shop.test"), "{problems}");
+                thread::sleep(Duration::from_millis(20));
+            }
+        });
+        statuses.dedup();
+        statuses
+    };
+
+    assert_eq!(statuses_during("scrimp deploy shop /srv/v2 --watch 30s", 1), [200]);
+    assert_eq!(statuses_during("scrimp deploy shop /srv/v3", 0), [200, 404]);
+    machine.page("store", "/");
 }
