@@ -40,7 +40,7 @@ impl fmt::Display for KeyId {
 
 /// Derives a key from `secret` with HKDF-SHA256 (RFC 5869). Each use has its own `purpose`, which must not contain a
 /// zero byte. The parts of `context` are concatenated without separators, so only the last one may vary in length.
-/// Document each new purpose in `deploy/docs/protocol.md`.
+/// Document each new purpose in `src/gossip/PROTOCOL.md`.
 #[must_use]
 pub fn derive(secret: &[u8], purpose: &str, context: &[&[u8]]) -> [u8; 32] {
     let info = [&[purpose.as_bytes(), &[0]], context].concat();

@@ -1,4 +1,4 @@
-//! For the tests of all crates: random seeds, sizes, and the test vectors of `deploy/docs/protocol.md`.
+//! For the tests of all crates: random seeds, sizes, and the test vectors of `src/gossip/PROTOCOL.md`.
 
 mod formats;
 
@@ -52,10 +52,10 @@ pub fn test_seed() -> u64 {
     seed
 }
 
-/// The cluster key of all test vectors in `deploy/docs/protocol.md`.
+/// The cluster key of all test vectors in `src/gossip/PROTOCOL.md`.
 pub const CLUSTER_KEY: ClusterKey = ClusterKey([1; 32]);
 
-/// Returns the credential and the key of the backend in the test vectors of `deploy/docs/protocol.md`.
+/// Returns the credential and the key of the backend in the test vectors of `src/gossip/PROTOCOL.md`.
 ///
 /// # Panics
 /// Never.
@@ -74,20 +74,20 @@ pub fn backend() -> Credentials {
     )
 }
 
-/// Returns the test vector `name` from `deploy/docs/protocol.md`. A vector can continue on indented lines.
+/// Returns the test vector `name` from `src/gossip/PROTOCOL.md`. A vector can continue on indented lines.
 ///
 /// # Panics
 /// If the page has no such vector.
 #[must_use]
 pub fn vector(name: &str) -> String {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/docs/protocol.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../gossip/PROTOCOL.md");
     let page = std::fs::read_to_string(path).expect("the page exists").replace("\n ", " ");
 
     let value = page.lines().find_map(|line| line.strip_prefix(name)?.trim_start().strip_prefix("= "));
     value.unwrap_or_else(|| panic!("{path} has no vector {name}")).replace(' ', "")
 }
 
-/// Returns the bytes of the hexadecimal test vector `name` from `deploy/docs/protocol.md`.
+/// Returns the bytes of the hexadecimal test vector `name` from `src/gossip/PROTOCOL.md`.
 ///
 /// # Panics
 /// If the page has no such vector.

@@ -9,7 +9,7 @@ use super::{Page, assert_none};
 use crate::invariants::sources;
 
 fn page() -> Page {
-    Page::read(repository("deploy/docs/protocol.md"))
+    Page::read(repository("src/gossip/PROTOCOL.md"))
 }
 
 /// Returns each call of a function or closure: the code before it, and the code from its first argument on.
@@ -50,8 +50,8 @@ fn page_has_exactly_the_labels() {
     let real: BTreeSet<_> = sources.iter().flat_map(|(file, code)| labels(file, code)).collect();
     let table = page.text.split_once("\n| label |").unwrap().1.split("\n\n").next().unwrap();
     let documented: BTreeSet<_> = table.lines().filter_map(|row| row.strip_prefix("| `")?.split('`').next()).collect();
-    let missing = real.difference(&documented).map(|label| format!("add the label `{label}` to protocol.md"));
-    assert_none(missing.chain(documented.difference(&real).map(|label| format!("remove `{label}` from protocol.md"))));
+    let missing = real.difference(&documented).map(|label| format!("add the label `{label}` to PROTOCOL.md"));
+    assert_none(missing.chain(documented.difference(&real).map(|label| format!("remove `{label}` from PROTOCOL.md"))));
 }
 
 #[test]
@@ -63,5 +63,5 @@ fn each_vector_has_a_test() {
     let names: Vec<_> = vectors.filter_map(|(_, line)| Some(line.split_once(" = ")?.0.trim())).collect();
     assert!(names.len() >= 20, "{names:?}");
     let unchecked = names.iter().filter(|name| !tests.contains(&format!("(\"{name}\"")));
-    assert_none(unchecked.map(|name| format!("no test checks the vector {name} of protocol.md")));
+    assert_none(unchecked.map(|name| format!("no test checks the vector {name} of PROTOCOL.md")));
 }
