@@ -10,7 +10,8 @@
 //!
 //! A balancer announces a new certificate to the other balancers only after 2 s. By then they have fetched it, so that
 //! a new domain does not make them all unready. It announces no certificates while it cannot serve for another reason,
-//! so that the others can take over.
+//! so that the others can take over. Losing the floating IP or DNS record because of a missing certificate does not
+//! lengthen the wait. Balancers tell each other their readiness over TCP, at the gossip port. Backends do not know it.
 //! This module does no I/O.
 
 mod failover;

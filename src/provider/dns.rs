@@ -1,4 +1,6 @@
 //! Reads and changes DNS records.
+//!
+//! The zone of a name is its longest suffix that the provider has as a zone.
 
 mod hosted;
 mod rfc2136;

@@ -1,4 +1,8 @@
 //! Reads and moves a floating IP address.
+//!
+//! A balancer finds its own server at the provider by its addresses, or at AWS in the instance metadata. It tests its
+//! access with a write that changes nothing: at Hetzner it sets the address's name to its current value, at
+//! DigitalOcean it requests an action that does not exist, and at AWS it makes a dry run.
 
 mod api;
 mod digitalocean;

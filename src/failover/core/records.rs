@@ -5,7 +5,8 @@
 //! - A balancer adopts a foreign record with its own address by marking it.
 //! - A balancer removes another one only from a set that has its own record, and its own only while a ready balancer is
 //!   in the set. If no ready balancer has an IPv6 address, the A records count in place of the AAAA records. So the AAAA set
-//!   may become empty, but the name keeps an address.
+//!   may become empty, but the name keeps an address. A balancer without IPv6 may also empty it while its gossip with
+//!   the last balancer that has IPv6 is cut.
 //! - Without conditional writes, two balancers may remove each other at the same time. The one with the higher address
 //!   waits 5 s longer to make that rare. A balancer that finds the set empty restores its record, ready or not.
 //!

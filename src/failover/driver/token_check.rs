@@ -1,5 +1,8 @@
 //! Checks the DNS provider's API token if the provider is used only for ACME `dns-01` challenges, that is, if
 //! `[lb.dns]` lists no DNS names. Otherwise the DNS failover calls the API anyway, which reveals a bad token.
+//!
+//! The check runs at startup, after a reload and once a day. It detects a read-only token, or a wrong key of `rfc2136`,
+//! only while an application has a wildcard in one of the zones. A program (`exec:`) is not checked.
 
 use std::collections::BTreeSet;
 use std::future::pending;

@@ -7,6 +7,9 @@
 //!   becomes a newcomer again, so that it stays unready while the other balancers restart.
 //! - If two balancers cannot reach each other, the failed probes do not count, because the fault may be on either side.
 //!   They do count against a balancer that is the only one of the two that cannot reach the provider's API.
+//! - The holder of a floating address must respond there. A standby probes that, unless it has the address on an
+//!   interface itself. A standby that has never had a response from the address only reports a problem, and a former
+//!   holder takes it back once.
 //!
 //! This module does no I/O.
 
