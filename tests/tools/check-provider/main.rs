@@ -1,4 +1,4 @@
-//! Tries scrimp's client of a cloud or DNS provider with real credentials. `deploy/docs/roadmap.md` has the steps.
+//! Tries scrimp's client of a cloud or DNS provider with real credentials. `README.md` in this directory has the steps.
 //!
 //! A balancer never removes the last record of a name, so it could not clean up. This script calls the clients directly.
 #![allow(clippy::print_stdout)]
