@@ -7,6 +7,8 @@
 //! Two machines take turns as the backend that joins and leaves.
 //!
 //! `SCRIMP_TEST_SOAK_MINUTES` sets another length for the full size. `SCRIMP_TEST_SEED` repeats the choice of requests.
+//!
+//! All nodes share 512 MiB. A node has grown if its memory, descriptors, threads or tasks rise by more than 10 %.
 
 mod cgroup;
 mod clients;

@@ -1,5 +1,5 @@
 //! Benchmark of the proxy: the CPU time and memory that it needs, compared with nginx, HAProxy and, if installed,
-//! a current nginx, Envoy and Caddy. `deploy/docs/performance.md` has the set-up and the results.
+//! a current nginx, Envoy and Caddy. `deploy/docs/performance.md` has the results, and `README.md` here the set-up.
 //!
 //! ```text
 //! cargo bench --bench proxy -- [ROW...] [--rounds N] [--seconds N] [--quick] [--peers NAME,NAME]
