@@ -9,7 +9,8 @@
 //! The content of a store is only a hint. A wrong address delays joining but does no other harm, because only members
 //! with the cluster key can respond.
 //!
-//! Balancers also use the store for data that must survive the loss of all balancers: see [`Collection`].
+//! Balancers also use the store for data that must survive the loss of all balancers: see [`Collection`]. The newest
+//! eight objects of each collection stay. Balancers and `scrimp seeds --prune` delete the others after a day.
 //!
 //! # Layout
 //! - [`SeedUrl`]: the address of a store, as written in the configuration
