@@ -1,4 +1,7 @@
 //! The sockets at which programs connect to internal applications.
+//!
+//! If the backend or its launcher is killed, the ports stay bound while a program runs, so that no other user can
+//! collect its password. Under systemd, they also stay bound until the restart.
 
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr};

@@ -3,6 +3,10 @@
 //! A program's connection pool may open hundreds of connections. In parallel, their handshakes would saturate a slow
 //! link or CPU. Each would then be late, and be repeated at the next balancer. The visitors' connections through the
 //! tunnel would time out behind them.
+//!
+//! A connection that its program has closed with unread data stays in the queue until no connection has opened for
+//! 30 s. Beyond 256 waiting connections, further ones stay in the kernel's listen queue. Their timeouts start when
+//! they leave it.
 
 use std::time::Duration;
 
