@@ -5,6 +5,7 @@
 //!
 //! A client that has only half-closed may wait for any time. It counts as gone when the kernel has closed its
 //! connection. A TCP socket needs keepalive for that: a full close looks like a half close until a packet is sent.
+//! That can take 3 minutes.
 
 use std::io;
 use std::os::fd::AsFd;

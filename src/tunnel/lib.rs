@@ -13,6 +13,7 @@
 //!
 //! Each connection to an application has its own TLS connection, so no request waits for another. The TLS alert
 //! `close_notify` stands for a TCP half close. A balancer that runs out of spares requests more over the gossip.
+//! When a backend's scrimp crashes, its tunnelled applications are out of rotation at once. Direct ones take about 5 s.
 //!
 //! - [`tls`] authenticates both sides. `wire` defines the messages.
 //! - [`Tunnels`] keeps the spares of a balancer.

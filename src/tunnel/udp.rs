@@ -54,7 +54,7 @@ const FLOWS_MAX: usize = 8192;
 const DESCRIPTORS_PART: u64 = 8;
 
 /// Once the sockets of UDP flows bring the process to this many open file descriptors, it raises its soft limit, which
-/// is usually 1,024.
+/// is usually 1,024. Programs that the backend starts after that inherit the raised limit.
 const MANY_DESCRIPTORS: RawFd = 128;
 
 /// Timeout for the tunnel connection to open. The datagrams wait in the socket meanwhile.

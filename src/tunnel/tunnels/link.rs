@@ -1,5 +1,9 @@
 //! The tunnel of one node, as a balancer sees it: its idle connections ("spares"), the clients that wait for one, and
 //! the connections in use.
+//!
+//! A new connection takes up to 4 round trips, and downloads can saturate a home uplink for seconds. So a client keeps
+//! waiting while the tunnel delivers data. A backend that has just lost its power or its link looks slow at first: if
+//! no other one is healthy, a client waits until 5 s after its last data, even with a shorter `lb.hold`.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
