@@ -4,7 +4,8 @@
 //! These programs have limits that scrimp's validation of an offer cannot foresee, such as the size of a hash bucket.
 //! So a binary search runs their own check on files with different sets of backends. Only backends invited with
 //! `--domain` are left out, because all others are trusted to claim any site anyway. Small offers are tried first, so
-//! that a large offer cannot get a small one rejected by colliding with it.
+//! that a large offer cannot get a small one rejected by colliding with it. All applications of a rejected backend are
+//! left out, and retried every 10 to 70 s. If no other site would be left, the last good file stays.
 //!
 //! The check does not notice that another program uses a port; only the reload fails. Such a port is left out if only
 //! backends with `--domain` or automatic HTTPS need it.

@@ -10,6 +10,10 @@
 //! A deploy offers an old and a new version of an application at once. Both together may take twice the budget, so
 //! that applications which fit can also be replaced.
 //!
+//! Beyond the budget, the largest applications are refused, and those at the same port together. The rules of a refused
+//! application still count, at their size before the expansion. In generate mode the same rules cost about ten times as
+//! much, and each `rate` 256 KiB.
+//!
 //! The prices are measured: `tests/offer_cost.rs` fails if an offer takes more than they allow.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};

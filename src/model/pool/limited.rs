@@ -7,7 +7,8 @@
 //!   `https`). It reserves no port of a balancer's machine (`local_ports`).
 //! - It does not count as one of the `members` in the setting `clients` (`access`).
 //! - It shares an application's limits only with backends that have one of its domains (`endpoint`,
-//!   [`Pool::scope`](super::Pool::scope)).
+//!   [`Pool::scope`](super::Pool::scope)). The same holds for queues and outlier detection. To share the counts of
+//!   `rate` and of wrong passwords, the first of their domains in alphabetical order must be the same.
 
 use std::collections::HashSet;
 
