@@ -6,6 +6,9 @@
 //! another server could find another application's path in it ([`RequestPath::is_unclear`],
 //! [`RequestPath::may_match`]).
 //!
+//! Some servers ignore case, and read the letters `İ`, `ı`, `ſ` and the Kelvin sign as `i`, `s` or `k`. So a request
+//! that writes the path of a rule with these is rejected too.
+//!
 //! A *reading* is one server's interpretation of a path. A *parameter* is the part of a segment after a `;`.
 //!
 //! `generate/paths.rs` implements the same rules in nginx's configuration. Change both together: `tests/parts/paths.rs`

@@ -1,4 +1,7 @@
 //! Watches this machine's IP addresses, and publishes changes to the gossip and the seed stores.
+//!
+//! A seed store does not decide which address a node advertises. A node takes a new one only when a member with the
+//! cluster key sees it there, and never a public address that its machine does not have.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

@@ -13,6 +13,9 @@
 //!
 //! Each cluster key has its own list. A balancer uses only the lists of its current keys, and accepts a list only if
 //! its HMAC is valid under its key.
+//!
+//! A writer to a seed store can erase the list there, or put an older one back. Balancers with a copy are not misled,
+//! and repair the store within an hour. The writer can prevent that too, because only the newest 8 objects are read.
 
 mod command;
 mod effect;

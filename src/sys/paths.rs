@@ -18,6 +18,8 @@
 //! - **A named pipe must be in a place that only root controls**, because opening it blocks.
 //!
 //! The directories before the first link need not be accessible to other users: the administrator has configured them.
+//! An error page in a place that only root controls need not be readable by all users. The request log needs write
+//! permission in place of read permission, and no link in a seed store leads out of its directory.
 //! Other code must not open a path by itself. `tests/parts/invariants.rs` lists the exceptions.
 
 use std::ffi::{OsStr, OsString};

@@ -2,6 +2,12 @@
 //!
 //! A local address proves nothing: while a server restarts, any user can open its port. Root is always accepted,
 //! because it may listen on behalf of a program, as Docker does.
+//!
+//! The user of a port `auto` is checked after each TCP connect, and the port is out of rotation as soon as its program
+//! exits. The direct path has no such check, so a machine with programs of several users is reached through the tunnel.
+//! There, a fixed port without `address` is checked too, once its program has listened there, unless that program also
+//! has a port `auto`. A single program keeps other local users away by listening at 127.0.0.1, but only if the node
+//! itself advertises another address.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

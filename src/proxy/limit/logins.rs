@@ -1,7 +1,7 @@
 //! Verifies login passwords, with protection against brute-force guessing and against floods of expensive hashes.
 //!
 //! - One bcrypt hash is verified at a time, on a blocking thread. Keys, sites and clients share that thread's time:
-//!   see `verifier`.
+//!   see `verifier`. A new login can wait for one check of each other key or site, which takes up to 4 s.
 //! - A correct password is cached as a keyed digest, so further requests need no bcrypt.
 //! - The requests of one client for one site are checked one after the other, and a password counts as wrong until it
 //!   is verified. Otherwise a client could try thousands of passwords against the cache, and watch which one gets an
