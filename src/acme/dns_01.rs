@@ -4,6 +4,10 @@
 //! An order takes a [`Claim`] on the TXT records at `_acme-challenge.DOMAIN` before it contacts the CA, and publishes
 //! its value through the claim. Whether the order succeeds or not, the claim is dropped, and [`Dns01::sweep`] removes
 //! the value. `ledger.rs` decides what may be removed, even after a balancer has died.
+//!
+//! A wildcard in one of these zones uses `dns-01` even before it points to the balancers. With an `exec:` provider,
+//! every wildcard does. If the provider fails and only port 443 is open, the CA validates any other name on that port.
+//! A failed zone lookup is only logged.
 
 mod ledger;
 mod pace;

@@ -1,5 +1,7 @@
 //! Decides which names get a certificate: those that a ready backend offers, and that the CA can validate. An
 //! application without a domain gets one for each of `lb.public-addresses`. This module does no I/O.
+//!
+//! Let's Encrypt's certificates for IP addresses are valid for six days, so they are renewed after three.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,5 +1,7 @@
 //! Stores the automatic certificates in the state directory and in the seed stores. So they survive a restart of all
 //! balancers, and a balancer on a new machine has them at once. Private keys are never stored.
+//!
+//! If the cluster returns to an earlier CA, the stored certificates of that CA are used again unless they have expired.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! Template variables for pools (nginx's upstreams, HAProxy's backends) and their servers.
+//!
+//! nginx and HAProxy have one setting for a whole route. While backends disagree, they compress if any backend enables
+//! it, and use the lowest bandwidth.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

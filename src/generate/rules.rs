@@ -1,6 +1,10 @@
 //! Template variables for the keys of a site: `canonical`, `strip-path`, and those that `[[app.rule]]` can change.
 //!
 //! The comment at the top of `templates/nginx.conf.tera` documents all fields. This module does no I/O.
+//!
+//! nginx applies some keys in another order than the proxy. Its 413 for `max-body` comes before the responses of
+//! `canonical`, `clients`, `rate` and `users`, and the redirect that adds a slash for `strip-path` comes before `rate`
+//! and `users`. Its `Retry-After` is always the whole time between two requests.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};

@@ -1,4 +1,7 @@
 //! Compiles Tera templates, and renders a [`Model`] with them.
+//!
+//! The built-in templates have neither `proxy_next_upstream http_500` nor `observe layer7`. With these, any client
+//! could take all backends out of rotation with one broken page.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,4 +1,7 @@
 //! The queue of pages (URL paths) to test at one backend, and the results of the last tests. This module does no I/O.
+//!
+//! A backend has at most one request of a page check from each balancer at a time. These requests bypass the queue.
+//! Outside a watched deploy, they have no cookies and no query.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

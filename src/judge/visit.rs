@@ -3,6 +3,9 @@
 //! A new version must be tested before any balancer knows it. So a [`Visit`] applies the site's settings itself, in the
 //! order of a balancer, and tells its caller which request to send to which application. It skips the steps that depend
 //! on who the visitor is: `clients`, `rate`, `users` and `auth`.
+//!
+//! A redirect to another machine's route leaves the site, and one to a path that no machine serves counts as 404. A
+//! visit follows no redirect from a public page to a protected path of another application.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -5,6 +5,11 @@
 //!    to a part that has not started yet waits for a later call.
 //!
 //! A [`Visit`] decides which requests a page needs, and [`SmokeTrial`] judges the results.
+//!
+//! Each page is requested at the main domain, and at further domains that both versions have. A domain or path that the
+//! new version drops is not tested. If this machine does not serve the application yet, another machine's copy is the
+//! old version. A page that the old version lacks must not fail or redirect in a loop, except in a restart with port
+//! `auto`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

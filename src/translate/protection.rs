@@ -3,6 +3,8 @@
 //! If a host has no application at a request's path, scrimp passes the request to the application of a wildcard domain,
 //! or to the one for any host. It also serves the domains of port 80 on port 443. Both can expose what another site
 //! protected. `layout.rs` does the same check within each site.
+//!
+//! Any backend may check a login, whatever its name is. So one backend's requests never go to another backend.
 
 #[cfg(test)]
 mod tests;

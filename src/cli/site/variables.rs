@@ -1,4 +1,7 @@
 //! Reads the variables of `scrimp deploy --set-environment`, and compares them with those that the site has stored.
+//!
+//! A deploy refuses a line whose `.env` reading would change a value, if its literal text is the value that the site
+//! uses now.
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -1,5 +1,7 @@
 //! The data that the proxy collects for outlier detection and automatic rollbacks (the `judge` crate): failed or slow
 //! requests, and the paths that have had a successful response.
+//!
+//! A path *has worked* if it has returned a status below 400 to this balancer within 1 s.
 
 use std::collections::BTreeMap;
 use std::fmt;

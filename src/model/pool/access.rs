@@ -1,4 +1,7 @@
 //! Access control by IP address: applies the setting `clients` of a pool to a client.
+//!
+//! While backends disagree, a client must be in the list of one of them. A backend that is down counts until it
+//! returns, or for one hour.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;

@@ -1,5 +1,8 @@
 //! Applies the findings of outlier detection to a pool: ejects outliers, assigns requests to splits (A/B tests that
 //! compare a suspected outlier with another backend), and diverts GETs from a suspected new program to the old one.
+//!
+//! Backups take no part in a split, and do not count for the limit of half of the backends. They can be the reference
+//! of a page check. Clients with sticky sessions take part in a split only after they have seen an error.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

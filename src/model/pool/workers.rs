@@ -12,6 +12,9 @@
 //!
 //! Beyond a machine's first [`OLD_WORKERS_MAX`] workers, a line begins with `more-worker`. A balancer of scrimp 0.10 skips
 //! it. It does not see these workers in the machine's offer, and so would report them as missing.
+//!
+//! Another machine replaces a lost worker only if it runs the worker in the same site, and may serve all domains or has
+//! each permission of the lost machine. If the lost machine had no domain, their permissions must be equal.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -11,6 +11,10 @@
 //! a reload cannot apply an unfinished one.
 //!
 //! No step reads the file of another site, or the main file: see [`Reread`].
+//!
+//! Programs with port `auto` that serve visitors take over together. The others follow the order of the site's file,
+//! and workers come last. An application's settings take effect with its new program, and all other settings after the
+//! workers.
 
 mod event;
 mod files;

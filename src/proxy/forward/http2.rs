@@ -1,4 +1,6 @@
 //! Sends one request over an HTTP/2 connection to a backend and relays the response, both at the same time.
+//!
+//! The stream to the backend is reset when the client cancels a gRPC call, or when the call's deadline has passed.
 
 use std::future::poll_fn;
 use std::pin::Pin;

@@ -1,5 +1,8 @@
 //! Sticky sessions with the policy `cookie`: reads the client's cookie, and sets the cookie of the backend that
 //! responds.
+//!
+//! A response sets the cookie only if the request had none, or that of another machine. The response to an upgrade sets
+//! none. After a change of the cluster key, each client gets a new cookie, by its address.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,6 @@
 //! Loads certificates from files and checks them. Every error reports the file and how to fix it.
+//!
+//! A chain begins with the site's own certificate. The other certificates may come in any order.
 
 use std::sync::Arc;
 use std::time::SystemTime;

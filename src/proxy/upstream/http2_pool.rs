@@ -8,6 +8,9 @@
 //! connection is charged to the memory budget: first to the client whose request has opened it, and after that request
 //! to the worker. Evictions only free the memory of clients, so the pool closes idle connections itself when the budget
 //! is over 5/8 full.
+//!
+//! Requests for different hosts share these connections, so the certificate of an `h2` backend is checked by the same
+//! names for all of them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;

@@ -1,4 +1,7 @@
 //! Turns the settings of a program into a command that is ready to start.
+//!
+//! A program is started from a short-lived thread. If it sets `PR_SET_PDEATHSIG` itself, that signal can arrive
+//! immediately.
 
 use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};

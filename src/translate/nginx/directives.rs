@@ -1,6 +1,9 @@
 //! The nginx directives that are known to be harmless, which means that they never block a request. The translation
 //! treats any other directive as access control. So add a directive here only if no argument can make it refuse a
 //! request, or hide a path of the application. Add it to `UNNEEDED` only if no argument can make it change a response.
+//!
+//! Directives that count as access control include `types`, `default_type` and `index` with another file than the
+//! default, `allow` behind a proxy without `real_ip_recursive on`, and an `include` that cannot be read.
 
 use super::parse::Directive;
 use crate::notes::{ERROR_PAGES, Notes, UNKNOWN};

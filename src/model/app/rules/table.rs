@@ -11,6 +11,9 @@
 //! | `strip-path`, `rewrite-location`, `headers`, `request-headers`, `response-timeout` | those of the chosen backend |
 //!
 //! The order of the backends does not matter, so all balancers decide alike.
+//!
+//! If some backends have `auth` and others `users`, either admits a client. One backend's `challenge` applies to all. A
+//! name in `cache-ignore` counts only if all ready backends list it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
