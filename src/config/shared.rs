@@ -2,6 +2,8 @@
 //! balancer that it reaches. Balancers compare these settings, and `scrimp join --lb` copies them.
 //!
 //! This module does no I/O.
+//!
+//! The effective values are compared, not their spelling. For a secret, balancers compare only whether it is set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
