@@ -1,5 +1,7 @@
 //! Chooses the file that serves a request's path. It looks up the path's segments on the disk, and never searches the
 //! path for the text `.php`.
+//!
+//! The lookup ends at the first name that is not a directory. The rest of the path belongs to the script.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
