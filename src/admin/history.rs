@@ -4,6 +4,9 @@
 //! A series with traffic all day takes about 15 kB, and an idle one 0.3 kB. At most 100 series are kept.
 //!
 //! This module does no I/O.
+//!
+//! The figures of a backend continue across a deploy. The node saves the history in its state directory, so a crash
+//! loses at most the last minute. The requests that an old process finishes after an upgrade are not counted.
 
 mod meter;
 mod series;

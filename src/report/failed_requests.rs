@@ -1,4 +1,6 @@
 //! The last failed requests of a balancer, for `scrimp errors` and the status page. This module does no I/O.
+//!
+//! One client or application cannot push the requests of the others out of a list.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
