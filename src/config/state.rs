@@ -1,4 +1,7 @@
 //! Chooses the state directory, and the names of a node's files in it.
+//!
+//! Nodes can share a directory: the file names contain the cluster, the role, and the node's name if it is not the
+//! hostname.
 
 use std::path::PathBuf;
 

@@ -1,6 +1,8 @@
 //! Zero-downtime binary upgrade of a node: the side of the old process. `takeover` is the side of the new process,
 //! `link` the protocol between them, and `sockets` takes the inherited sockets. `check` and `trial` make sure that the
 //! new process serves all that the old one does.
+//!
+//! In generate mode, an upgrade may first wait for up to 15 s, so that nginx or HAProxy has the newest backends.
 
 pub(crate) mod check;
 mod drains;

@@ -3,6 +3,8 @@
 //! A member stays in the file when it leaves or fails: machines that shut down together see each other leave, and must
 //! find each other again. The file is only a hint: a wrong address does no harm, because nodes without the cluster key
 //! cannot respond.
+//!
+//! After a start, the node contacts the saved addresses once a second until it has found its cluster.
 
 use std::fmt;
 use std::io;

@@ -13,6 +13,8 @@
 //! ```text
 //! 80 http shop.example /api shop unlimited - web-1,web-2 served 1798761600
 //! ```
+//!
+//! A balancer that has its own routes adopts no shared route that would close a path that it serves.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;

@@ -1,4 +1,7 @@
 //! Decides whether the new process of an upgrade serves all that the old one does. This module does no I/O.
+//!
+//! Version 0.10.0 does not test its backends. In an upgrade from it, a bad certificate counts as a new fault if the
+//! configuration was edited since the old process started.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
