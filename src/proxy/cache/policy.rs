@@ -1,5 +1,9 @@
 //! Decides which requests are anonymous, which responses are stored, and for how long (RFC 9111).
 //! This module does no I/O.
+//!
+//! `Age` is subtracted from a response's lifetime. A response with a lifetime of 0 is stored only with status 200, 301,
+//! 308, 404 or 410. `Origin` is anonymous only with the site's own host, which browsers send for fonts and JavaScript
+//! modules. Such a request gets a separate cache entry.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};

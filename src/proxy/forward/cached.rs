@@ -9,6 +9,10 @@
 //! ```
 //!
 //! A fetch is an ordinary request, so outlier detection sees its result even if the client gets a stale response.
+//!
+//! A request that fills the cache gets `X-Request-Id`, `X-Forwarded-For` and `CDN-Loop` without the client's values. An
+//! ignored query parameter stays in it if the parameter contains `;`, or if its name has another case or encoding.
+//! While a deploy is watched, nothing is stored, but requests that arrive together still share one response.
 
 mod deliver;
 mod fetch;
