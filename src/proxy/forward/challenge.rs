@@ -1,6 +1,9 @@
 //! The key `challenge`: while all backends are full, clients with a visitor's cookie go first.
 //!
 //! As long as no request is queued, the proxy neither reads nor sets that cookie.
+//!
+//! An HTML page that had to wait sets the cookie too, and becomes private. Another response sets it unless a shared
+//! cache may store it. If the queued requests fill the memory budget, the waiting page is sent immediately.
 
 use std::sync::Arc;
 use std::time::SystemTime;
