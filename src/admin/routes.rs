@@ -306,6 +306,9 @@ async fn readyz(State(shared): Node) -> Response {
         Lifecycle::Ready if shared.sources.balancers.as_ref().is_some_and(|states| states.own().get().is_leaving) => {
             (StatusCode::SERVICE_UNAVAILABLE, "leaving\n").into_response()
         }
+        Lifecycle::Ready if shared.sources.proxy_counters.as_ref().is_some_and(|counters| counters.is_full.get()) => {
+            (StatusCode::SERVICE_UNAVAILABLE, "no room for new clients\n").into_response()
+        }
         Lifecycle::Ready => "ready\n".into_response(),
         Lifecycle::Starting => (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response(),
         Lifecycle::Draining => (StatusCode::SERVICE_UNAVAILABLE, "draining\n").into_response(),
