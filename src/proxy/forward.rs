@@ -354,7 +354,14 @@ fn finish_own_response(client: &Client, request: &mut Request, response: &mut Ow
 /// Applies the response rules to one of the proxy's own responses, and counts it.
 fn apply_response_rules(client: &Client, rules: Option<&AppRules>, is_head: bool, response: &mut OwnResponse) {
     let context = ResponseContext { client, rules, status: response.status, fields: &[] };
-    for header in rules::on_response(&context).as_slice() {
+    let mut headers = rules::on_response(&context);
+
+    // A redirect keeps its target. A rule's `Location` is for `respond` and for the application's responses.
+    if response.headers.has("location") {
+        headers.remove("location");
+    }
+
+    for header in headers.as_slice() {
         // An empty value removes a header. `Date` is removed too, because the server adds its own.
         if header.value.is_empty() || header.name.eq_ignore_ascii_case("date") {
             response.headers.remove(&header.name);
