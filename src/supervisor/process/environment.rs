@@ -65,6 +65,13 @@ pub(super) fn read(
         log::print_error(format_args!("warning: {error}"));
     }
 
+    for (_, line) in assignments(&text).filter(|(assignment, _)| seems_to_have_comment(assignment)) {
+        log::print_error(format_args!(
+            "warning: {shown}:{line}: the # and the text after it are a part of the value: give a comment its own line, \
+             or write NAME='one # two' for text"
+        ));
+    }
+
     let malformed = |line| format!("{shown}:{line}: expected NAME=value, with any quotes closed on the same line");
     variables.map_err(malformed).map_err(CommandError::Variables)
 }
@@ -107,8 +114,18 @@ fn read_regular(path: &Path) -> io::Result<String> {
 /// # Errors
 /// The number of the first invalid line, counted from 1.
 pub fn parse(text: &str) -> Result<Vec<(String, String)>, usize> {
-    let lines = text.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with('#'));
-    lines.map(|(line, number)| variable(line).ok_or(number)).collect()
+    assignments(text).map(|(line, number)| variable(line).ok_or(number)).collect()
+}
+
+/// Returns the lines that are neither blank nor a comment, with their numbers.
+fn assignments(text: &str) -> impl Iterator<Item = (&str, usize)> {
+    text.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with('#'))
+}
+
+/// Returns whether an unquoted value has a `#` at which a `.env` would begin a comment.
+fn seems_to_have_comment(assignment: &str) -> bool {
+    let value = assignment.split_once('=').map_or("", |(_, value)| value);
+    !value.trim_start().starts_with(['"', '\'']) && (value.contains(" #") || value.contains("\t#"))
 }
 
 /// Returns the lines from which [`parse`] reads exactly these variables.
@@ -159,6 +176,12 @@ mod tests {
         for wrong in ["A", "=b", "1A=b", "A B=c", "A=\"b", "A='", "A=\0"] {
             assert_eq!(parse(&format!("X=1\n{wrong}")), Err(2), "{wrong}");
         }
+    }
+
+    #[test]
+    fn only_unquoted_hash_after_a_space_seems_to_be_a_comment() {
+        assert!(["A=b # c", "A= #c", "A=b\t#c"].into_iter().all(seems_to_have_comment));
+        assert!(!["A=b#c", "A=#b", "A='b # c'", "A = \"b\\n\" # JSON"].into_iter().any(seems_to_have_comment));
     }
 
     #[test]
