@@ -122,6 +122,8 @@ fn deploy_reads_variables_as_a_dotenv_file() {
     fs::write("/etc/scrimp/sites.d/shop.env", "A=pa$secret # b\n").unwrap();
     create_release("/srv/v2", &(web_program("shop", "shop", "") + &machine.app("shop", "")));
     assert!(expect("scrimp deploy shop /srv/v2 -- printenv A", 0).contains("pa$secret # b\n"));
+    let said = expect("scrimp check", 0);
+    assert!(said.contains("shop.env:1: the # and the text after it") && !said.contains("secret"), "{said}");
 
     fs::write("/etc/scrimp/sites.d/shop.env", "A=secret # b\n").unwrap();
     let said = deploy("A=secret # b", 78);
