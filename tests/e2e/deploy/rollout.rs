@@ -141,7 +141,8 @@ fn nginx_of_a_stopped_balancer_prevents_the_migration() {
 /// Asserts that the deploy of `site` is refused with `cause`, before its migration.
 #[track_caller]
 fn assert_refused_early(machine: &Machine, site: &str, cause: &str) {
-    let (status, text) = machine.try_deploy("shop", site, &["--", "touch", "/run/migrated"]);
+    let site = program("worker", "exec sleep 1000") + site;
+    let (status, text) = machine.try_deploy("shop", &site, &["--", "touch", "/run/migrated"]);
     assert!(status == 1 && text.contains(cause), "{status}: {text}");
     assert!(!fs::exists("/run/migrated").unwrap(), "{text}");
 }
