@@ -195,7 +195,7 @@ fn oversized_file_prevents_the_migration() {
     let origin = Origin::named("web");
     let public = machine.public(&origin.port().to_string());
 
-    // The rules of an application for any host are repeated in the server block of each domain.
+    // The rules of an application for any host are repeated for each domain whose own routes leave paths to it.
     let with_rules = |name: &str| {
         let rule = |number| format!("[[app.rule]]\npath = '/{name}/{number}'\nrespond = 200\n");
         let config =
@@ -206,7 +206,8 @@ fn oversized_file_prevents_the_migration() {
     };
     let _backends = ["one", "two", "three", "four"].map(with_rules);
 
-    let at_domain = |number| format!("[[app]]\nname = 'a{number}'\ndomains = ['a{number}.test']\n{public}");
+    let at_domain =
+        |number| format!("[[app]]\nname = 'a{number}'\ndomains = ['a{number}.test']\npath = '/own'\n{public}");
     assert_refused_early(&machine, &String::from_iter((0..100).map(at_domain)), "more than 16 MiB");
     machine.deploy(&at_domain(0), "20s", 0, &[]);
 }
