@@ -271,8 +271,10 @@ fn port_of_a_local_application_stays_reserved_for_its_restart() {
         assert_eq!(tcp(&over, 8080), "other 2");
 
         // The port's reservation has expired. The only timer that may remain is for the route of the departed
-        // application, which is kept for a while.
-        assert!(over.recheck_at.is_none_or(|at| at == start + Duration::from_secs(61)), "{:?}", over.recheck_at);
+        // application, which is kept for a minute, or for an hour after a stop.
+        let is_stopped = gone.as_ref().is_some_and(|node| node.state == MemberState::Left);
+        let route_end = start + Duration::from_secs(if is_stopped { 3601 } else { 61 });
+        assert!(over.recheck_at.is_none_or(|at| at == route_end), "{:?}", over.recheck_at);
     }
 }
 

@@ -128,10 +128,12 @@ fn stopped_database_keeps_its_row() {
 }
 
 #[test]
-#[ignore = "interop: needs the first release"]
+#[ignore = "interop: needs root and the first release"]
 fn balancer_of_the_first_release_misses_no_worker_that_it_cannot_see() {
+    require::root();
     let mut site = Site::new("");
-    let worker = |name: &str| format!("[[program]]\nname = '{name}'\ncommand = ['sleep', '1000']\n");
+    let keys = "user = 'nobody'\ndirectory = '/'\ncommand = ['sleep', '300']\n";
+    let worker = |name: &str| format!("[[program]]\nname = '{name}'\n{keys}");
     let jobs: String = (0..34).map(|number| worker(&format!("job-{number:02}"))).collect();
     let _jobs = site.cluster.start("backend", "web-1", &jobs, &[]);
     let mut mail = site.cluster.start("backend", "web-2", &worker("mail"), &[]);
