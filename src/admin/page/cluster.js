@@ -130,6 +130,7 @@ function readApp(routes, sites, context) {
     saved: ownRequests(context.overview.saved),
     slow: ownRequests(context.overview.slow),
     isAwaited: backends.some((backend) => context.overview.awaited_nodes.includes(backend.node)),
+    isUnused: routes.every((route) => route.internal && route.used_by?.length === 0),
     isInMaintenance: routes.every((route) => route.maintenance),
     routes: routes.map((route) => ({ ...route, usesTls: usesTls(route, context.overview.certificates) })),
     backends,
@@ -230,6 +231,8 @@ function appState(app) {
   const isServing = ({ state }) => state.tone === "good" || state.label === "Busy";
   if (!backends.some(isServing) && app.isInMaintenance) return { tone: "neutral", label: "Maintenance" };
   if (!backends.some(isServing) && app.isAwaited) return { tone: "neutral", label: "Starting" };
+  // A stopped machine has no address. If no machine uses its internal application, nobody misses that.
+  if (app.isUnused && backends.every(({ address }) => !address)) return { tone: "neutral", label: "Stopped" };
   if (!backends.some(isServing)) return { tone: "bad", label: "No backend is ready", isDown: true };
   if (app.problems.some(({ kind }) => ["app-errors", "page-errors"].includes(kind))) return { tone: "bad", label: "Failing" };
   if (figures?.hasErrors) return { tone: figures.errorShare >= ERROR_SHARE_HIGH ? "bad" : "warn", label: "Errors" };

@@ -12,6 +12,7 @@ use scrimp_model::backend::{BackendHealth, ConnectFailure, HealthReason};
 use scrimp_model::member::{Member, Roster};
 use scrimp_model::name::{AppName, DomainPattern, NodeName};
 use scrimp_model::outlier::Symptom;
+use scrimp_model::pass::Origin;
 use scrimp_model::pool::{AutoHttps, Pools, Route, Unreachable};
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 use scrimp_report::{NAMES_MAX, list_names};
@@ -157,6 +158,12 @@ fn outage(nodes: &[&NodeName], sites: &[&Site<'_>]) -> Failure {
     Failure::new(text, "check the machine, and start scrimp there")
 }
 
+/// Whether the roster knows that the machine `node` has the cluster key, so that `scrimp revoke` refuses it.
+fn has_cluster_key(roster: &Roster, node: &NodeName) -> bool {
+    let runs = roster.members.iter().filter(|member| member.name.as_ref() == Some(node));
+    runs.filter_map(|member| member.pass.as_ref()).any(|pass| pass.origin == Origin::ClusterKey)
+}
+
 impl Site<'_> {
     /// Whether the application `app` on the machine `node` is one of this site's backends.
     pub(crate) fn has(&self, app: &AppName, node: &NodeName) -> bool {
@@ -213,10 +220,10 @@ impl Site<'_> {
 
     fn long_maintenance(&self, roster: &Roster) -> Problem {
         let remedy = match (self.absent_node(roster), self.route.nodes.first()) {
-            (Some(node), _) => {
+            (Some(node), _) if !has_cluster_key(roster, node) => {
                 format!("run `scrimp undrain` on {node}, or `scrimp revoke --force` if that is gone for good")
             }
-            (None, Some(node)) => format!("run `scrimp undrain` on {node}"),
+            (Some(node), _) | (None, Some(node)) => format!("run `scrimp undrain` on {node}"),
             (None, None) => "run `scrimp undrain` on its machine".to_owned(),
         };
         self.problem(format!("{self} has been in maintenance for more than an hour")).with_remedy(remedy)
@@ -233,6 +240,9 @@ impl Site<'_> {
 
         let is_offered = self.route.ends_at.is_none();
         match (self.absent_node(roster), self.route.nodes.first()) {
+            (Some(node), _) if !is_offered && has_cluster_key(roster, node) => {
+                format!("start it on {node}, or wait an hour if it was stopped on purpose")
+            }
             (Some(node), _) if !is_offered => {
                 format!("start it on {node}, or run `scrimp revoke --force {node}` if that is gone for good")
             }

@@ -45,6 +45,14 @@ fn late_balancer_learns_a_dead_site_and_one_command_ends_it() {
 }
 
 #[test]
+fn no_revocation_is_suggested_for_a_stopped_machine_with_the_cluster_key() {
+    let (site, mut shop) = shop();
+    shop.end();
+    site.lb.wait_problem(&["shop.example", "start it on web-1, or wait an hour"]);
+    site.lb.expect("revoke --force web-1", 1, &["has the cluster key"]);
+}
+
+#[test]
 fn routes_outlive_all_balancers_unless_the_store_has_changed_them() {
     let (mut site, mut shop) = shop();
     let objects = || {

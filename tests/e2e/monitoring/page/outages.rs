@@ -109,13 +109,16 @@ fn stopped_database_keeps_its_row() {
 
     database.end();
     page.wait_text("#app-db", "scrimp was stopped there");
-    page.wait_text("#app-db summary", "db internal on db-1 No backend is ready");
-    page.wait_text(RED, "db has no ready backend");
+    page.wait_text("#app-db summary", "db internal on db-1 Stopped");
     site.lb.expect("apps", 0, &["db: internal", "db-1: scrimp was stopped there"]);
 
-    // A restarted balancer does not know the stopped machine, but it knows who needs the database.
+    // It is an outage once a machine needs the database.
     let uses = format!("[[use]]\napp = 'db'\nport = {}\n", free_port());
     let _user = site.cluster.start("backend", "web-1", &uses, &["--key", &site.cluster.key_with("web-1", "--use db")]);
+    page.wait_text("#app-db summary", "db internal on db-1 No backend is ready");
+    page.wait_text(RED, "db has no ready backend");
+
+    // A restarted balancer does not know the stopped machine, but it knows who needs the database.
     restart(&mut site, || ());
     site.lb.wait_problem(&["no machine offers db"]);
     let page = Browser::open(&site.lb.page_url());
