@@ -189,7 +189,7 @@ impl Assignment {
     /// Fails if `literal` and `unexpanded` differ by more than an obvious comment or the line breaks of a PEM block.
     fn check_difference(&self, literal: &str, unexpanded: &str) -> Result<(), Refusal> {
         // The library overlooks a comment after an apostrophe, as in `it's # note`, which the frameworks remove.
-        if self.quote.is_none() && unexpanded.contains(" #") {
+        if self.quote.is_none() && (unexpanded.contains(" #") || unexpanded.contains("\t#")) {
             return Err(Refusal::Hash);
         }
 

@@ -84,6 +84,15 @@ impl GivenVariables {
             ));
         }
 
+        for (name, value) in stored.iter().filter(|(_, value)| value.contains('\r')) {
+            if variables.get(name) == Some(&value.replace('\r', "\n")) {
+                log::print_error(format_args!(
+                    "{}: the carriage return in {name} is now a line feed. To keep it, write {name}=\"one\\rtwo\" # escaped",
+                    self.origin
+                ));
+            }
+        }
+
         Ok(Some(self.text))
     }
 }

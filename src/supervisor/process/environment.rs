@@ -122,10 +122,15 @@ fn assignments(text: &str) -> impl Iterator<Item = (&str, usize)> {
     text.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with('#'))
 }
 
-/// Returns whether an unquoted value has a `#` at which a `.env` would begin a comment.
+/// Returns whether a value has a `#` outside of its quotes, at which a `.env` would begin a comment.
 fn seems_to_have_comment(assignment: &str) -> bool {
     let value = assignment.split_once('=').map_or("", |(_, value)| value);
-    !value.trim_start().starts_with(['"', '\'']) && (value.contains(" #") || value.contains("\t#"))
+    let unquoted = match value.trim_start().split_at_checked(1) {
+        Some(("\"", _)) if value.ends_with(JSON_SUFFIX) => "",
+        Some((quote @ ("\"" | "'"), rest)) => rest.split_once(quote).map_or("", |(_, after)| after),
+        _ => value,
+    };
+    unquoted.contains(" #") || unquoted.contains("\t#")
 }
 
 /// Returns the lines from which [`parse`] reads exactly these variables.
@@ -180,7 +185,7 @@ mod tests {
 
     #[test]
     fn only_unquoted_hash_after_a_space_seems_to_be_a_comment() {
-        assert!(["A=b # c", "A= #c", "A=b\t#c"].into_iter().all(seems_to_have_comment));
+        assert!(["A=b # c", "A= #c", "A=b\t#c", "A=\"x\" # say \"hi\""].into_iter().all(seems_to_have_comment));
         assert!(!["A=b#c", "A=#b", "A='b # c'", "A = \"b\\n\" # JSON"].into_iter().any(seems_to_have_comment));
     }
 

@@ -154,7 +154,12 @@ fn lone_carriage_return_in_stored_variables_is_refused_but_changes_no_value() {
         expect("scrimp restart shop", 0);
     }
 
+    fs::write("/etc/scrimp/sites.d/shop.env", "A='1\r2'\n").unwrap();
+    let said = expect("scrimp deploy shop /srv/v1 --set-environment - < /etc/scrimp/sites.d/shop.env", 0);
+    assert!(said.contains("the carriage return in A is now a line feed"), "{said}");
+
     // A deploy reads the same text as two lines, and so repairs the site.
+    fs::write("/etc/scrimp/sites.d/shop.env", "A=1\rB=2\n").unwrap();
     expect(r"printf 'A=1\rB=2\n' | scrimp deploy shop /srv/v1 --set-environment -", 0);
     assert!(expect("scrimp run shop -- sh -c 'echo \"<$A|$B>\"'", 0).contains("<1|2>"));
     expect("scrimp check", 0);

@@ -65,6 +65,7 @@ fn ambiguous_or_invalid_assignment_is_refused() {
         ("A=# word", Refusal::Hash),
         ("A=\"pa\"#ss\"", Refusal::Hash),
         ("A=it's # note", Refusal::Hash),
+        ("A=it's\t# note", Refusal::Hash),
         (r#"A="one\ntwo""#, Refusal::Backslash),
         (r"A=pa\\", Refusal::Backslash),
         (r"A=pa\\ # note", Refusal::Backslash),
