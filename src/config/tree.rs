@@ -103,7 +103,7 @@ impl Parsed {
 /// Parses the text of `file`, as JSON if its name ends in `.json` and as TOML otherwise. Syntax errors are recorded.
 pub(super) fn parse(file: &Arc<Path>, text: &str, config_errors: &ErrorCollector) -> Parsed {
     let position = SourcePosition::file(file);
-    if file.extension().is_some_and(|extension| extension == "json") {
+    if file.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("json")) {
         parse_json(&position, text, config_errors)
     } else {
         parse_toml(&position, text, config_errors)

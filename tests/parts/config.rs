@@ -549,6 +549,14 @@ fn large_error_page_is_refused() {
 }
 
 #[test]
+fn json_is_recognized_by_an_extension_in_capitals() {
+    let etc = Etc::new();
+    etc.write("LB.JSON", r#"{"node": {"name": "one"}}"#);
+    let flags = Common { config: Some(etc.path("LB.JSON")), ..Common::default() };
+    assert!(etc.check(&Arguments { flags, ..Arguments::default() }).is_ok());
+}
+
+#[test]
 fn main_file_with_its_former_name_is_refused() {
     for (former, name) in [("scrimp.toml", "config.toml"), ("scrimp.json", "config.json")] {
         let etc = Etc::new();
