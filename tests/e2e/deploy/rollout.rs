@@ -197,7 +197,7 @@ fn oversized_file_prevents_the_migration() {
 
     // The rules of an application for any host are repeated for each domain whose own routes leave paths to it.
     let with_rules = |name: &str| {
-        let rule = |number| format!("[[app.rule]]\npath = '/{name}/{number}'\nrespond = 200\n");
+        let rule = |number| format!("[[app.rule]]\npath = '/{name}/{number}'\nmax-body = '{}KB'\n", number + 1);
         let config =
             format!("[[app]]\nname = '{name}'\npath = '/{name}'\n{public}") + &String::from_iter((0..30).map(rule));
         let backend = machine.cluster.start("backend", name, &config, &[]);
