@@ -436,7 +436,8 @@ impl OfferReader<'_> {
         let is_retiring = health.state.is_draining() && health.state != AppState::Finishing;
         if is_retiring && let Some(successor) = serving_version(member, &app.name) {
             let kept: BTreeSet<_> = claimed_routes(successor).into_iter().collect();
-            routes.retain(|route| kept.contains(route));
+            let port_of = |app: &App| (app.listen, app.protocol.transport());
+            routes.retain(|route| port_of(successor) == port_of(app) && kept.contains(route));
         }
 
         for (host, path) in routes.into_iter().chain(inherited_routes(member, app)) {

@@ -629,3 +629,13 @@ fn replaced_version_serves_a_dropped_domain_only_while_it_is_in_reserve() {
         }
     }
 }
+
+#[test]
+fn replaced_version_gives_up_a_listen_port_that_its_successor_lacks() {
+    let old = App { listen: port(8083), ..app("shop", &["shop.example"], "/") };
+    let new = App { port: port(9999), ..app("shop", &["shop.example"], "/") };
+    let mut deploying = node(1, &[old, new]);
+    deploying.apps[0].1 = AppState::Draining;
+
+    assert_eq!(Vec::from_iter(pools(&[deploying]).routes.iter().map(|route| route.listen.get())), [80]);
+}
