@@ -23,7 +23,7 @@ use super::workers::{Program, Workers};
 use super::{Config, Error, TemplateSource, haproxy, include};
 
 /// Placeholder in `lb.generate.check` for the path of the new file before it replaces the old one.
-pub(crate) const CANDIDATE: &str = "{candidate}";
+const CANDIDATE: &str = "{candidate}";
 
 /// How long HAProxy's old process still accepts clients after a reload: the `grace` of the built-in template, and a
 /// margin.
@@ -238,21 +238,18 @@ impl Apply {
         ports
     }
 
-    /// Returns one of the TCP `ports` that a program other than nginx or HAProxy has. Returns `None` if the rest of their
-    /// configuration is unknown, because they may have the port themselves.
-    pub(crate) async fn port_of_other_program(&self, ports: BTreeSet<Port>) -> Option<Port> {
+    /// Returns one of the TCP `ports` that is in use, and that the generated file cannot share. Only an nginx that has
+    /// a port at all addresses can share it. Returns `None` if the program may run elsewhere, as in a container.
+    pub(crate) async fn taken_port(&self, ports: BTreeSet<Port>) -> Option<Port> {
         let in_use = self.ports_in_use(ports, false).await;
-        if in_use.is_empty() {
-            return None;
-        }
+        let first = *in_use.first()?;
 
         if self.template == TemplateSource::Haproxy {
-            let own = haproxy::bound_ports(&self.check, &self.target.path)?;
-            return in_use.into_iter().find(|port| !own.contains(&port.get()));
+            return program_of(&self.check).filter(|program| has_name(program, "haproxy")).map(|_| first);
         }
 
         let dump = self.dump().await?;
-        in_use.into_iter().find(|port| !include::has_server_on(&port.to_string(), &dump))
+        in_use.into_iter().find(|port| !include::has_wildcard_server_on(&port.to_string(), &dump))
     }
 
     /// Runs the configuration checks on the generated file on disk, if there is one.
@@ -500,7 +497,7 @@ impl Apply {
     /// example, has other paths than this machine, so its configuration would be misleading.
     async fn dump(&self) -> Option<String> {
         let is_test = |word: &String| word == "-t";
-        let program = self.check.iter().find(|word| *word != "sudo" && *word != "-n")?;
+        let program = program_of(&self.check)?;
         if !is_nginx(program) || !self.check.iter().any(is_test) {
             return None;
         }
@@ -623,11 +620,20 @@ fn is_in_use(port: Port) -> bool {
 /// `docker`.
 pub(super) fn nginx_program(config: &Config) -> Option<&str> {
     let Some(check) = &config.check else { return (config.template == TemplateSource::Nginx).then_some("nginx") };
-    check.iter().map(String::as_str).find(|word| *word != "sudo" && *word != "-n").filter(|program| is_nginx(program))
+    program_of(check).filter(|program| is_nginx(program))
 }
 
-fn is_nginx(word: &str) -> bool {
-    Path::new(word).file_name().is_some_and(|name| name == "nginx")
+/// Returns the program that a command runs, with or without `sudo`.
+fn program_of(command: &[String]) -> Option<&str> {
+    command.iter().map(String::as_str).find(|word| *word != "sudo" && *word != "-n")
+}
+
+fn is_nginx(program: &str) -> bool {
+    has_name(program, "nginx")
+}
+
+fn has_name(program: &str, name: &str) -> bool {
+    Path::new(program).file_name().is_some_and(|own| own == name)
 }
 
 /// Runs blocking I/O or CPU-heavy work on a separate thread.

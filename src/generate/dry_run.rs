@@ -168,18 +168,18 @@ impl Run {
         apply::blocking(move || renderer.render(&pools, &directory.write(&managed)?, &left_out)).await
     }
 
-    /// Returns one of `routes` whose port is new to `pools`, and which another program has. The checks of nginx and
-    /// HAProxy pass such a port, and only their reload fails.
+    /// Returns one of `routes` whose port is new to `pools`, and which is taken. The checks of nginx and HAProxy
+    /// pass such a port. Then their reload fails, or the port's other owner gets the visitors.
     async fn find_taken_port(&self, routes: &[Route], pools: &Pools) -> Option<UnservedRoute> {
         let known = rejected::tcp_ports(pools);
         let new_port = |route: &Route| {
             rejected::tcp_port(route).filter(|port| route.https != AutoHttps::Copy && !known.contains(port))
         };
 
-        let port = self.generator.apply.port_of_other_program(routes.iter().filter_map(new_port).collect()).await?;
+        let port = self.generator.apply.taken_port(routes.iter().filter_map(new_port).collect()).await?;
         let cause = Failure::new(
-            format!("port {port} is taken by another program on the balancer's machine"),
-            format!("find that program with `ss -ltnp sport = {port}` and stop it, or choose another listen port"),
+            format!("port {port} is taken on the balancer's machine"),
+            format!("free it, after `ss -ltnp sport = {port}` has shown who has it, or choose another listen port"),
         );
         routes.iter().find(|route| new_port(route) == Some(port)).map(|route| unserved(route, cause))
     }

@@ -14,7 +14,6 @@ use scrimp_model::Failure;
 use scrimp_sys::procfs;
 
 use super::Error;
-use super::apply::CANDIDATE;
 use super::target::is_same_file;
 use super::workers::{Generation, Worker, has_trusted_user};
 
@@ -182,25 +181,12 @@ fn loads(words: &[String], directory: impl FnOnce() -> PathBuf, target: &Path) -
 pub fn conflicting_port(check: &[String], target: &Path, text: &str) -> Option<(String, u16)> {
     let ours: BTreeSet<u16> = open_ports(text).into_iter().map(|(_, port)| port).collect();
 
-    other_files(check, target).find_map(|file| {
+    let files = check.windows(2).filter(|pair| pair[0] == "-f").map(|pair| &pair[1]);
+    files.filter(|file| !is_same_file(Path::new(file), target)).find_map(|file| {
         let other = fs::read_to_string(file).ok()?;
         let (line, port) = open_ports(&other).into_iter().find(|(_, port)| ours.contains(port))?;
         Some((format!("{file}:{line}"), port))
     })
-}
-
-/// Returns the ports that the other files of the `check` command open, at any address. Returns `None` if that command
-/// names no other file, or if one cannot be read.
-pub(crate) fn bound_ports(check: &[String], target: &Path) -> Option<BTreeSet<u16>> {
-    let texts: Vec<String> =
-        other_files(check, target).map(|file| fs::read_to_string(file).ok()).collect::<Option<_>>()?;
-    (!texts.is_empty()).then(|| texts.iter().flat_map(|text| binds(text)).map(|(_, _, port)| port).collect())
-}
-
-/// Returns the files of the `check` command, without the generated file and its candidate.
-fn other_files<'a>(check: &'a [String], target: &Path) -> impl Iterator<Item = &'a String> {
-    let files = check.windows(2).filter(|pair| pair[0] == "-f").map(|pair| &pair[1]);
-    files.filter(move |file| *file != CANDIDATE && !is_same_file(Path::new(file), target))
 }
 
 /// Whether the HAProxy configuration `text` listens on `port` at all addresses.
@@ -211,12 +197,6 @@ pub fn opens(text: &str, port: u16) -> bool {
 
 /// Returns the ports that a configuration opens on all addresses, with their line numbers.
 fn open_ports(text: &str) -> Vec<(usize, u16)> {
-    let is_wildcard = |host: &str| matches!(host, "" | "*" | "0.0.0.0" | "::" | "[::]" | "ipv4@" | "ipv6@");
-    binds(text).into_iter().filter(|(_, host, _)| is_wildcard(host)).map(|(number, _, port)| (number, port)).collect()
-}
-
-/// Returns the line number, the host and the port of each address in a `bind` line.
-fn binds(text: &str) -> Vec<(usize, &str, u16)> {
     let mut ports = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
         let mut words = line.split_whitespace();
@@ -225,10 +205,10 @@ fn binds(text: &str) -> Vec<(usize, &str, u16)> {
         }
 
         for address in words.next().unwrap_or_default().split(',') {
-            if let Some((host, port)) = address.rsplit_once(':')
-                && let Ok(port) = port.parse()
-            {
-                ports.push((number, host, port));
+            let Some((host, port)) = address.rsplit_once(':') else { continue };
+            let is_wildcard = matches!(host, "" | "*" | "0.0.0.0" | "::" | "[::]" | "ipv4@" | "ipv6@");
+            if is_wildcard && let Ok(port) = port.parse() {
+                ports.push((number, port));
             }
         }
     }

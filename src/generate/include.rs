@@ -112,6 +112,15 @@ pub fn has_server_on(port: &str, text: &str) -> bool {
     directives(text).iter().any(|directive| directive.listens_on(port))
 }
 
+/// Whether the nginx configuration `text` listens on the TCP `port` at all addresses. While nginx has a port at only
+/// some, a reload cannot open it for all.
+pub(crate) fn has_wildcard_server_on(port: &str, text: &str) -> bool {
+    let is_wildcard = |address: &&str| matches!(address.trim_suffix(port), "" | "*:" | "0.0.0.0:" | "[::]:");
+    directives(text)
+        .iter()
+        .any(|directive| directive.listens_on(port) && directive.words.get(1).is_some_and(is_wildcard))
+}
+
 /// Returns a warning that nginx ignores one of the servers called `name`. It lists the files that define these servers.
 #[must_use]
 pub fn conflicting_servers(dump: &str, name: &str) -> Failure {

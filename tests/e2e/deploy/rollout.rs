@@ -9,7 +9,7 @@ use support::haproxy::Haproxy;
 use support::nginx::Nginx;
 use support::node::{Cluster, http_get, run};
 use support::site::generate_mode;
-use support::{Origin, eventually, require};
+use support::{Origin, eventually, free_port, require};
 
 use super::one_process::{Machine, app, program};
 use crate::program_site::ProgramSite;
@@ -173,6 +173,23 @@ fn taken_port_of_nginx_prevents_the_migration() {
     require::sandbox();
     let nginx = Nginx::start();
     check_taken_port_prevents_the_migration("nginx", &nginx.config(TemplateSource::Nginx));
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn port_of_an_own_server_is_shared_only_if_that_listens_at_all_addresses() {
+    require::sandbox();
+    let mut nginx = Nginx::prepare();
+    let config = nginx.config(TemplateSource::Nginx);
+    let [narrow, wide] = [free_port(), free_port()];
+    let own = format!("server {{ listen 127.0.0.9:{narrow}; listen {wide}; server_name own.test; return 200 own; }}");
+    fs::write(config.target.with_file_name("own.conf"), own).unwrap();
+    nginx.launch();
+
+    let machine = Machine::with_balancer(&generate_mode("nginx", &config, ""));
+    machine.deploy(&files_at(machine.listen.port()), "20s", 0, &[]);
+    assert_refused_early(&machine, &files_at(narrow), &format!("port {narrow} is taken"));
+    machine.deploy(&(files_at(wide) + "domains = ['shop.test']\n"), "20s", 0, &[]);
 }
 
 #[test]
