@@ -13,6 +13,7 @@ mod refusals;
 mod server;
 mod subject;
 mod truth;
+mod variables;
 
 use std::cell::Cell;
 use std::io::{self, ErrorKind};
@@ -85,12 +86,16 @@ impl Candidate<'_> {
         let is_front_controller = requested_file != self.named && !self.named.starts_with(&requested);
         let has_read_address = Cell::new(false);
 
-        let refuses = |(at, path): (usize, &&Path)| {
+        // With `strip-path`, a directive may name the path that the visitor sees.
+        let prefix = request.headers().get("x-forwarded-prefix").and_then(|prefix| prefix.to_str().ok());
+        let prefixes = || std::iter::once("").chain(prefix);
+
+        let refuses = |((at, path), prefix): ((usize, &&Path), &str)| {
             let file = if at == 0 { &requested_file } else { *path };
             let url = below(path, self.root).or_else(|| below(self.named, self.root))?;
             Some(policy.refuses(&Subject {
                 request,
-                url: &format!("/{url}"),
+                url: &format!("{prefix}/{url}"),
                 relative: &below(path, directory)?,
                 file,
                 is_served: at > 0 || requested_file == self.named,
@@ -100,7 +105,8 @@ impl Candidate<'_> {
                 has_read_address: &has_read_address,
             }))
         };
-        let refused = paths.iter().enumerate().filter_map(refuses).max().unwrap_or(Truth::No);
+        let readings = paths.iter().enumerate().flat_map(|path| prefixes().map(move |prefix| (path, prefix)));
+        let refused = readings.filter_map(refuses).max().unwrap_or(Truth::No);
 
         if refused == Truth::Maybe {
             let file = directory.join(NAME);

@@ -59,7 +59,8 @@ pub(super) fn compile(pattern: &str) -> Option<Arc<Regex>> {
 }
 
 /// Escapes the characters that are plain in PCRE, but operators in `fancy_regex`: `\<` and `\>`, and in a class `[`,
-/// `&&`, `~~`, `--` and the `-` of `[\w-.]`. As in Apache, a dot also matches a line feed.
+/// `&&`, `~~`, `--` and the `-` of `[\w-.]`. As in Apache, a dot also matches a line feed, and `\w` only ASCII.
+/// Also translates `\0` and `\Q...\E`, which `fancy_regex` lacks.
 fn from_pcre(pattern: &str) -> String {
     let mut translated = String::from("(?s)");
     let mut rest = pattern;
@@ -69,7 +70,15 @@ fn from_pcre(pattern: &str) -> String {
         let (text, length) = match rest.as_bytes() {
             [b'\\', b'<', ..] => ("<", 2),
             [b'\\', b'>', ..] => (">", 2),
-            [b'\\', b'w', b'-', ..] if is_in_class => (r"\w\-", 3),
+            [b'\\', b'0', ..] if !rest[2..].starts_with(|next: char| next.is_ascii_digit()) => (r"\x00", 2),
+            [b'\\', b'Q', ..] => {
+                let (quoted, after) = rest[2..].split_once(r"\E").unwrap_or_else(|| (&rest[2..], ""));
+                translated.push_str(&fancy_regex::escape(quoted));
+                rest = after;
+                continue;
+            }
+            [b'\\', b'w', b'-', ..] if is_in_class => (r"[:word:]\-", 3),
+            [b'\\', b'w', ..] => (if is_in_class { "[:word:]" } else { "[[:word:]]" }, 2),
             [b'\\', b'd', b'-', ..] if is_in_class => (r"\d\-", 3),
             [b'\\', b's', b'-', ..] if is_in_class => (r"\s\-", 3),
             [b'\\', escaped, ..] if escaped.is_ascii() => (&rest[..2], 2),
@@ -109,6 +118,9 @@ mod tests {
             (r"\.[^\\/:*?\x22<>|%]+(#|\?|$)", "a.html", "a.b/"),
             (r"^Go\ Zilla\/\{a}$", "Go Zilla/{a}", "Go"),
             (r"^a.b$", "a\nb", "ab"),
+            (r"\w{255,}|^\w$", "_", "é"),
+            (r"a\0", "a\0", "a0"),
+            (r"^\Q.[\E+$", ".[[", "a["),
         ] {
             let results = [matching, other].map(|text| matches(pattern, false, text));
             assert_eq!(results, [Truth::Yes, Truth::No], "{pattern}");

@@ -6,6 +6,7 @@
 //!
 //! scrimp checks no password and no address here. So a file that only some clients may read counts as closed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fancy_regex::Regex;
@@ -14,7 +15,7 @@ use http::Method;
 use super::refusals::Refusals;
 use super::subject::Subject;
 use super::truth::Truth;
-use super::{expression, pattern, server};
+use super::{expression, pattern, server, variables};
 
 /// The access control of one `.htaccess`, for the requests of one method.
 #[derive(Default)]
@@ -121,6 +122,8 @@ struct OpenSection {
     is_read: Truth,
     /// Whether it is inside `<RequireAll>`, where a grant overrides no other directive.
     requires_all: bool,
+    /// Whether it is inside `<RequireNone>`, where each `Require` is a ban.
+    requires_none: bool,
     /// Whether it is inside a `<Limit>` for GET that omits the request's method. Its denials still count, because a
     /// script responds to an unknown method as it does to GET.
     only_denies: bool,
@@ -133,6 +136,7 @@ impl Policy {
             block: 0,
             is_read: Truth::Yes,
             requires_all: false,
+            requires_none: false,
             only_denies: false,
         };
 
@@ -140,6 +144,8 @@ impl Policy {
         let mut policy = Self { blocks: vec![Block::default()], ..Self::default() };
         let mut open: Vec<OpenSection> = Vec::new();
         let mut last_branch = None;
+        let mut marked_urls = Vec::new();
+        let mut banned = Vec::new();
 
         let joined = text.replace("\\\n", "");
         for line in joined.lines() {
@@ -155,10 +161,30 @@ impl Policy {
                 [name, ..] => {
                     policy.add_directive(&words, &method, current);
                     if current.is_read != Truth::No {
+                        marked_urls.extend(variables::marked_urls(name, line));
+                        if !matches!(current.scope, Scope::OtherMethods) {
+                            banned.extend(
+                                variables::banned(&words, current.requires_none).map(|name| (name, current.block)),
+                            );
+                        }
                         policy.blocks[current.block].refusals.add(name, line, current.is_read == Truth::Maybe);
                     }
                 }
                 [] => {}
+            }
+        }
+
+        // A variable that several sections ban is refused everywhere.
+        let mut blocks = BTreeMap::new();
+        for (variable, block) in banned {
+            let known = blocks.entry(variable).or_insert(block);
+            if *known != block {
+                *known = TOP.block;
+            }
+        }
+        for (variable, urls) in marked_urls {
+            if let Some(block) = blocks.get(&variable) {
+                policy.blocks[*block].refusals.add_urls(urls);
             }
         }
         policy
@@ -168,6 +194,7 @@ impl Policy {
     fn open_section(&mut self, line: &str, words: &[&str], method: &str, outer: OpenSection) -> OpenSection {
         match words {
             ["<requireall", ..] => OpenSection { requires_all: true, ..outer },
+            ["<requirenone", ..] => OpenSection { requires_none: true, ..outer },
             ["<requireany", ..] => outer,
             ["<ifmodule", ..] => OpenSection { is_read: outer.is_read & server::has_module(&argument(line)), ..outer },
             ["<ifversion", ..] => {
@@ -209,6 +236,13 @@ impl Policy {
     }
 
     fn add_directive(&mut self, words: &[&str], method: &str, section: OpenSection) {
+        // `Require all granted` in `<RequireNone>` bans everybody, and any other `Require` only some clients.
+        let words = match words {
+            ["require", "all", "granted", ..] if section.requires_none => &["require", "all", "denied"],
+            ["require", ..] if section.requires_none => &["require", "not"][..],
+            words => words,
+        };
+
         let Some(directive) = Directive::parse(words, method, section.requires_all) else {
             self.has_other_restriction |= matches!(words, ["deny", ..] | ["require", "not", ..]);
             return;
@@ -452,6 +486,7 @@ mod tests {
     fn other_restriction_is_noticed_and_closes_nothing() {
         for (lines, is_restricted) in [
             ("<RequireAll>;Require all granted;Require not ip 192.0.2.1;</RequireAll>", true),
+            ("<RequireAll>;Require all granted;<RequireNone>;Require ip 192.0.2.1;</RequireNone>;</RequireAll>", true),
             ("Deny from 192.0.2.1", true),
             ("Order allow,deny;Allow from all", false),
             ("Require all granted", false),

@@ -16,7 +16,8 @@ pub(super) struct Refusals {
     conditions: Vec<Condition>,
     /// Whether the section has `RewriteEngine off`. Without that directive, a parent may have switched the engine on.
     is_engine_off: bool,
-    /// The patterns of the URLs for which a `Redirect` or `RedirectMatch` has the status of an error.
+    /// The patterns of the URLs for which a `Redirect` or `RedirectMatch` has the status of an error, or
+    /// for which `SetEnvIf` sets a variable that is denied.
     redirects: Vec<String>,
 }
 
@@ -43,6 +44,8 @@ struct Flags {
     ignores_case: bool,
     is_or: bool,
     refuses: bool,
+    /// Whether it refuses with 503, as during a maintenance. That hides no file.
+    is_maintenance: bool,
     redirects: bool,
     is_last: bool,
     is_chained: bool,
@@ -80,6 +83,11 @@ impl Refusals {
         }
     }
 
+    /// Refuses the URLs that match the regular expression `urls`.
+    pub(super) fn add_urls(&mut self, urls: String) {
+        self.redirects.push(urls);
+    }
+
     /// Whether no directive can refuse a request.
     pub(super) fn is_empty(&self) -> bool {
         self.redirects.is_empty() && self.relevant_rules().is_empty()
@@ -97,13 +105,7 @@ impl Refusals {
     }
 
     fn redirects_refuse(&self, subject: &Subject<'_>) -> Truth {
-        // With `strip-path`, the directive may name the path that the visitor sees.
-        let public = subject.header("x-forwarded-prefix") + subject.url;
-        let results = self
-            .redirects
-            .iter()
-            .flat_map(|regex| [subject.url, &public].map(|url| pattern::matches(regex, false, url)));
-        results.max().unwrap_or(Truth::No)
+        self.redirects.iter().map(|regex| pattern::matches(regex, false, subject.url)).max().unwrap_or(Truth::No)
     }
 
     /// Follows each way through the rules that the request may take.
@@ -157,6 +159,10 @@ impl Rule {
             // Apache ignores the result of the last conditions if they all have `[OR]`.
             let is_unfinished = alternatives.last().is_some_and(|last| last.flags.is_or);
             applies = applies & (holds | is_unfinished.into());
+        }
+
+        if self.flags.is_maintenance && applies == Truth::Maybe {
+            applies = Truth::No;
         }
 
         let target = subject.expand(&self.substitution, groups.as_deref(), last_groups.as_deref());
@@ -220,7 +226,10 @@ impl Flags {
                 ("nc" | "nocase", _) => flags.ignores_case = true,
                 ("or" | "ornext", _) => flags.is_or = true,
                 ("f" | "forbidden" | "g" | "gone", _) => flags.refuses = true,
-                ("r" | "redirect", status) if is_error(status) => flags.refuses = true,
+                ("r" | "redirect", status) if is_error(status) => {
+                    flags.refuses = true;
+                    flags.is_maintenance = status == "503";
+                }
                 ("r" | "redirect" | "p" | "proxy", _) => flags.redirects = true,
                 ("l" | "last" | "end" | "pt" | "passthrough", _) => flags.is_last = true,
                 ("c" | "chain", _) => flags.is_chained = true,
@@ -249,7 +258,7 @@ fn prefix_to_regex(path: &str) -> String {
 }
 
 /// Splits a line at white space that has no backslash before it, and is not in quotes.
-fn arguments(line: &str) -> Vec<&str> {
+pub(super) fn arguments(line: &str) -> Vec<&str> {
     let mut arguments = Vec::new();
     let mut rest = line.trim_start();
 

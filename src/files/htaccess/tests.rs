@@ -184,3 +184,35 @@ fn grant_that_apache_skips_opens_nothing() {
     let grant = both("Order allow,deny;Allow from all", "Require all granted");
     check(&[(&format!("{denial};<Files *.css>;{grant};</Files>"), "/a.log", "/a.css"), (&grant, "", "/a.log")]);
 }
+
+#[test]
+fn variable_that_marks_a_path_is_a_denial() {
+    check(&[
+        ("SetEnvIf Request_URI ^/logs/ Hide;Deny from env=hide", "/logs/a.txt, /link/a.txt", "/a.css"),
+        (
+            "<RequireAll>;Require all granted;Require not env a;</RequireAll>;SetEnvIfNoCase Request_URI LOG$ a=1",
+            "/a.log",
+            "/",
+        ),
+        ("SetEnvIf Request_URI log$ a;<RequireNone>;Require env a;</RequireNone>", "/a.log", "/a.css"),
+        ("SetEnvIf Request_URI log$ a;SetEnvIf User-Agent . b;Deny from env=b", "", "/a.log user-agent:x"),
+    ]);
+}
+
+#[test]
+fn condition_sees_the_prefix_that_the_balancer_has_stripped() {
+    let private = "/logs/a.txt x-forwarded-prefix:/static";
+    let public = "/a.css x-forwarded-prefix:/static";
+    check(&[
+        ("RewriteCond %{REQUEST_URI} ^/static/logs/;RewriteRule ^ - [F]", private, public),
+        ("<If \"%{REQUEST_URI} =~ m#^/static/logs/#\">;Require all denied;</If>", private, public),
+    ]);
+}
+
+#[test]
+fn maintenance_that_scrimp_cannot_check_closes_nothing() {
+    check(&[
+        ("RewriteCond /run/flag -f;RewriteRule ^ - [R=503,L];RewriteRule log$ - [F]", "/a.log", "/, /a.css"),
+        ("RewriteCond /run/flag -f;RewriteRule ^ - [F]", "/, /a.css", ""),
+    ]);
+}
