@@ -300,7 +300,7 @@ impl Startup {
         let run_trials = trials.run(channels.progress.targets, channels.trials).map(Ok);
         tokio::try_join!(run_trials, wait_for_verdict(channels.progress.verdict, deadline))?;
 
-        sockets::wait_until_used().await;
+        sockets::wait_until_used(&self.pools).await;
         old_process.finish().await?;
 
         // A draining backend must also wait for the requests that the old process is still finishing.

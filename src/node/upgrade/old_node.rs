@@ -54,10 +54,10 @@ pub(crate) struct OldNode {
 }
 
 impl OldNode {
-    /// Whether this is a balancer of a build before 0.10.0, with other members. No later version works with those. That
-    /// build calls itself 0.10.0 too, but has the old name of `[lb.acme]`.
-    pub(super) fn has_unsupported_cluster(&self) -> bool {
-        !self.members.is_empty() && self.state.settings.iter().any(|setting| setting.key == "lb.https.mode")
+    /// Whether this is a balancer of a build before 0.10.0. That build calls itself 0.10.0 too, but has the old name of
+    /// `[lb.acme]`.
+    pub(super) fn is_balancer_before_first_release(&self) -> bool {
+        self.state.settings.iter().any(|setting| setting.key == "lb.https.mode")
     }
 
     pub(super) fn set_members(&mut self, roster: &Roster) {

@@ -12,6 +12,7 @@ use scrimp_config::{LbConfig, Mode};
 use scrimp_gossip::Gossip;
 use scrimp_model::member::{Member, Role, Roster};
 use scrimp_model::pass::PassDigest;
+use scrimp_model::pool::Pools;
 use scrimp_model::tunnel::is_alias;
 use scrimp_sys::inherited;
 use scrimp_sys::watch::Watched as _;
@@ -121,9 +122,19 @@ fn nodes_with_apps(roster: &Roster) -> HashSet<PassDigest> {
 }
 
 /// Waits for at most 4 s until this process listens on all inherited sockets. Then closes the unused ones.
-pub(crate) async fn wait_until_used() {
+///
+/// It does not wait for the alias of a backend that `pools` lack, such as one that hangs. The old process gets no new
+/// tunnel connection meanwhile, so that backend would delay the requests of all others.
+pub(crate) async fn wait_until_used(pools: &watch::Receiver<Arc<Pools>>) {
+    let count_unneeded = || {
+        let pools = pools.get();
+        let needed = pools.endpoints_by_alias();
+        let is_unneeded = |address: &&SocketAddr| is_alias(**address) && !needed.contains_key(*address);
+        inherited::unused_of_predecessor().iter().filter(is_unneeded).count()
+    };
+
     let _ = timeout(SOCKET_USE_TIMEOUT, async {
-        while inherited::count_unused() > 0 {
+        while inherited::count_unused() > count_unneeded() {
             sleep(USE_INTERVAL).await;
         }
     })

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -118,6 +118,7 @@ impl Takeover {
     /// # Errors
     /// If that state already shows that the upgrade cannot work. No other node has seen this process then.
     pub(crate) async fn begin(&mut self, direct: &Direct) -> anyhow::Result<OldNode> {
+        let is_old_build = is_before_first_release().await;
         self.0.send("prepared", &paths::write(direct)).await.context(GONE)?;
 
         // Read up to `begin` before any refusal, or else the old process would report its failed write instead.
@@ -134,7 +135,7 @@ impl Takeover {
         let node: OldNode = serde_json::from_str(&json)
             .with_context(|| needs_restart("the service", "it cannot read the state of the old process"))?;
         anyhow::ensure!(
-            !node.has_unsupported_cluster(),
+            node.members.is_empty() || !(is_old_build || node.is_balancer_before_first_release()),
             needs_restart("all machines", "it cannot share a cluster with the running build, which is before 0.10.0")
         );
         Ok(node)
@@ -191,6 +192,17 @@ impl Takeover {
             tokio::time::timeout(STEP_TIMEOUT, self.0.receive()).await.context("the old process does not respond")?;
         line.ok().flatten().context(GONE)
     }
+}
+
+/// Whether the old process is a build before 0.10.0, with which no later version shares a cluster. A backend's handover
+/// does not show that, but only such a build has the command `remove`. Returns `false` if its binary cannot be run.
+async fn is_before_first_release() -> bool {
+    let peer = OLD_PROCESS.lock().as_ref().map(rustix::net::sockopt::socket_peercred);
+    let Some(Ok(peer)) = peer else { return false };
+
+    let mut help = tokio::process::Command::new(format!("/proc/{}/exe", peer.pid.as_raw_nonzero()));
+    help.args(["remove", "--help"]).env_clear().stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    help.status().await.is_ok_and(|status| status.success())
 }
 
 /// Returns the message for a refusal that only a restart of `subject` overcomes.

@@ -242,3 +242,27 @@ fn balancer_refuses_an_upgrade_that_its_old_backend_would_not_understand() {
 fn balancer_refuses_an_upgrade_beside_a_direct_old_backend() {
     refuse_upgrade(&mut Cluster::new(), Via::Direct);
 }
+
+#[test]
+#[ignore = "long: needs the build with format 1"]
+fn old_backend_without_a_program_refuses_an_upgrade_before_it_joins() {
+    let mut cluster = Cluster::new();
+    cluster.program = require::tool("format-1/scrimp");
+    let (old, listen) = (cluster.program.clone(), cluster.listen());
+    let _lb = start_balancer(&cluster, Via::Tunnel, &[]);
+
+    let mut application = Application::new(cluster.directory.path());
+    application.start();
+    let app = format!("shop:{},listen={}", application.port, listen.port());
+    let start =
+        |cluster: &Cluster, bind: &[&str]| cluster.start("backend", "web", "", &[bind, &["--app", &app]].concat());
+    let web = Service::start(&mut cluster, "web", &old, start);
+    eventually("the site", || is_served(listen));
+
+    let traffic = Traffic::start(&[listen], Load { slow_every: 0, ..Load::light() });
+    traffic.wait_for(100);
+    web.install(&PathBuf::from(program()));
+    web.node.expect("reload", 1, &["a restart of all machines", VERSION, "before 0.10.0", "Upgrading"]);
+    traffic.wait_for(300);
+    traffic.stop([&application]).check_all_succeeded();
+}
