@@ -74,7 +74,7 @@ pub(super) struct Link {
     frames: Frames,
 }
 
-/// Whether a node's process understands [`Mode::Framed`](crate::wire::Mode::Framed). One that does not closes the
+/// Whether a node's process understands `Mode::Framed`. One that does not closes the
 /// connection without a reply, so at first it seems to have exited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Frames {
