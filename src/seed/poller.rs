@@ -270,7 +270,7 @@ struct StoreTask {
 struct Isolation {
     /// The number of reads since this node became alone. Zero while it knows other members.
     reads_alone: u32,
-    /// The number of reads since this node found other members. Zero while it is alone.
+    /// The number of reads since this node found other members, or since the store's last outage. Zero while it is alone.
     reads_joined: u32,
     /// Whether this node has ever known another member.
     had_members: bool,
@@ -389,6 +389,10 @@ impl StoreTask {
             }
 
             reads = reads.wrapping_add(1);
+            if listing.is_ok() && outage.length().is_some() {
+                // A store that has just returned may not have all its objects yet, so read it as often as after a join.
+                isolation.reads_joined = 0;
+            }
             outage.record(listing.is_ok());
             self.wait_for_next_read(&mut alone, &mut isolation, &outage, &mut rng).await;
         }
