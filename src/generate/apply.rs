@@ -18,6 +18,7 @@ use scrimp_sys::procfs;
 
 use super::nginx::{self, Block};
 use super::program::{self, ProgramError, shorten};
+use super::reload_guard::Marker;
 use super::target::Target;
 use super::workers::{Program, Workers};
 use super::{Config, Error, TemplateSource, haproxy, include};
@@ -143,6 +144,11 @@ impl Apply {
         self.in_use = false;
     }
 
+    /// Whether the next call of [`Apply::apply`] reloads even if the file does not change.
+    pub(crate) fn must_reload(&self) -> bool {
+        !self.in_use
+    }
+
     /// Sets whether the configurations that follow contain secrets. If so, other users cannot read the file.
     pub fn set_private(&mut self, is_private: bool) {
         self.target.is_private = is_private;
@@ -219,7 +225,7 @@ impl Apply {
     }
 
     /// Returns the text of the generated file on disk, or `None` if it is missing or unreadable.
-    async fn current_text(&self) -> Option<String> {
+    pub(crate) async fn current_text(&self) -> Option<String> {
         let bytes = self.on_target(Target::read).await.ok()??;
         Some(String::from_utf8_lossy(&bytes).into_owned())
     }
@@ -284,7 +290,7 @@ impl Apply {
 
             self.in_use = false;
             self.check_in_place().await?;
-            self.reload().await?;
+            self.reload(text).await?;
             self.commit().await?;
         } else if let Err(error) = self.replace(text, old.is_some()).await {
             // The previous configuration, which is back on disk now, may have the same error, so it must be checked
@@ -380,7 +386,7 @@ impl Apply {
         }
 
         // Step 6: reload. If the program is not running, keep the new file for its next start.
-        match self.reload().await {
+        match self.reload(text).await {
             Ok(()) => self.commit().await,
             Err(error @ Error::NotRunning(_)) => self.commit().await.and(Err(error)),
             Err(error) => Err(self.undo(text, existed, error).await),
@@ -514,13 +520,14 @@ impl Apply {
         program::run(&words).await.map_err(|error| Error::Check(self.explain(&error)))
     }
 
-    /// Reloads nginx or HAProxy. If this process can see its worker processes, waits until new ones have taken over
-    /// from them.
-    async fn reload(&mut self) -> Result<(), Error> {
+    /// Makes nginx or HAProxy load the file, whose content is `text`. If this process can see its worker processes, waits
+    /// until new ones have taken over from them.
+    async fn reload(&mut self, text: &str) -> Result<(), Error> {
         // Until the reload has succeeded, it is unknown which configuration is running. `apply` sets `in_use` on
         // success.
         self.in_use = false;
 
+        let _marker = Marker::announce_reload(&self.target.path, text).await;
         let mut workers = self.current_workers();
         match &self.reload {
             Some(words) => program::run(words).await.map(|_| ()).map_err(|error| self.reload_error(&error))?,

@@ -179,7 +179,7 @@ impl Run {
         let port = self.generator.apply.taken_port(routes.iter().filter_map(new_port).collect()).await?;
         let cause = Failure::new(
             format!("port {port} is taken on the balancer's machine"),
-            format!("free it, after `ss -ltnp sport = {port}` has shown who has it, or choose another listen port"),
+            format!("choose another listen port, or stop the program that `ss -ltnp sport = {port}` shows there"),
         );
         routes.iter().find(|route| new_port(route) == Some(port)).map(|route| unserved(route, cause))
     }

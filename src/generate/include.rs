@@ -3,6 +3,7 @@
 //!
 //! The checks find the common errors of a first installation. In unclear cases they report nothing.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use scrimp_model::Failure;
@@ -110,6 +111,15 @@ pub fn conflicting_default_server(dump: &str, target: &Path, text: &str) -> Opti
 #[must_use]
 pub fn has_server_on(port: &str, text: &str) -> bool {
     directives(text).iter().any(|directive| directive.listens_on(port))
+}
+
+/// Returns the ports on which the nginx configuration `text` listens.
+pub(crate) fn listen_ports(text: &str) -> BTreeSet<u16> {
+    let port = |directive: &Directive<'_>| match directive.words.as_slice() {
+        ["listen", address, ..] => address.rsplit(':').next()?.parse().ok(),
+        _ => None,
+    };
+    directives(text).iter().filter_map(port).collect()
 }
 
 /// Whether the nginx configuration `text` listens on the TCP `port` at all addresses. While nginx has a port at only

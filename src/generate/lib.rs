@@ -27,6 +27,7 @@
 //! - Files that the configuration refers to: `certificate.rs` (configured certificates), `managed.rs` (certificates
 //!   from ACME) and `passwords.rs` (password files for nginx).
 //! - Specific to one program: `nginx.rs`, `include.rs` and `haproxy.rs`. `program.rs` runs their commands.
+//! - `reload_guard.rs` keeps a reload from losing a request on a kept connection.
 //! - `direct.rs` reports to `scrimp revoke` which backends are still in use.
 //! - `dry_run.rs` tells a deploy whether its applications are served, or would be.
 //! - `ready_path.rs` responds to the requests for the ready path that nginx or HAProxy passes on.
@@ -48,6 +49,7 @@ pub mod pools;
 pub mod program;
 pub mod ready_path;
 mod rejected;
+mod reload_guard;
 pub mod reload_limiter;
 pub mod rules;
 mod sample;
@@ -245,6 +247,7 @@ impl Renderer {
             lb: config.lb.clone(),
             ready_address: ready_path::Address::of(&config.target),
             passwords: passwords::directory(&config.target),
+            reload_marker: reload_guard::visible_marker_path(&config.target),
             ..Environment::default()
         };
         Ok(Self { source: config.template.clone(), template, environment })
@@ -253,7 +256,17 @@ impl Renderer {
     /// Renders the nginx or HAProxy configuration for `pools`, without the routes of `left_out`. As long as the result
     /// is too large, also drops the routes of the nodes that take the most space in it.
     fn render(&self, pools: &Pools, acme: &AcmeCertificates, left_out: &Groups) -> Result<Rendered, Error> {
-        let mut environment = self.environment.clone();
+        self.render_in(self.environment.clone(), pools, acme, left_out)
+    }
+
+    /// Like [`Renderer::render`], with other facts about this machine.
+    fn render_in(
+        &self,
+        mut environment: Environment,
+        pools: &Pools,
+        acme: &AcmeCertificates,
+        left_out: &Groups,
+    ) -> Result<Rendered, Error> {
         environment.certificates.extend_from_slice(&acme.certificates);
         environment.thumbprint.clone_from(&acme.thumbprint);
         environment.everywhere.clone_from(&acme.everywhere);
@@ -475,6 +488,8 @@ struct Run {
     /// Whether the current configuration file was written since scrimp started. An older file may refer to certificates
     /// that no longer exist.
     has_written: bool,
+    /// Whether the running file may be one without guards: see `reload_guard.rs`.
+    may_lack_guards: bool,
 }
 
 /// The result of writing and loading one file.
@@ -537,6 +552,7 @@ impl Run {
             changed_at: now,
             rejected: Rejected::default(),
             has_written: false,
+            may_lack_guards: true,
         }
     }
 
@@ -765,6 +781,8 @@ impl Run {
                 Ok(prepared) => prepared,
                 Err(error) => return Attempt::failed(error),
             };
+
+        let text = self.unguarded_file(pools, &acme).await.unwrap_or(text);
 
         // Steps 4 to 6: check, swap and reload.
         let outcome = self.generator.apply.apply(&text).await;

@@ -6,6 +6,7 @@
 //! - `.scrimp.conf.candidate`: the new file, while it is checked
 //! - `.scrimp.conf.previous`: the old file, from the replacement until the reload has succeeded
 //! - `.scrimp.conf.rejected`: the newest file that did not pass the check, for the administrator
+//! - `.scrimp.conf.reloading`: an empty file that announces a reload to nginx
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -14,8 +15,8 @@ use std::path::{Path, PathBuf};
 
 use scrimp_model::Failure;
 
-use super::Error;
 use super::template::RENDERED_BYTES_MAX;
+use super::{Error, reload_guard};
 
 /// Content of the backup (the `previous` file) if the generated file did not exist before, so that there was nothing to
 /// back up.
@@ -159,6 +160,7 @@ impl Target {
             remove_if_exists(&self.rejected).map_err(|error| self.failed("remove the temporary file of", &error))?;
             self.discard()?;
         }
+        let _ = fs::remove_file(reload_guard::marker_path(&self.path));
 
         Ok(was_interrupted)
     }

@@ -287,6 +287,8 @@ impl Model {
         Self {
             ipv6: true,
             has_keepalive_min_timeout: true,
+            reload_marker: "/.scrimp.conf.reloading".to_owned(),
+            guards_reloads: true,
             lb: LbModel {
                 trusted_proxies: vec!["10.0.0.0/8".to_owned()],
                 proxy_protocol_ports: vec![80, 5432],

@@ -3,7 +3,7 @@
 //! The sockets are those of this network namespace. Their tables are read line by line, so that memory use does not
 //! grow with the number of connections.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::ffi::c_int;
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader};
@@ -41,6 +41,13 @@ impl From<TcpNetEntry> for Socket {
 pub fn tcp_listeners(port: u16) -> io::Result<Vec<Socket>> {
     let entries = tables("tcp")?.flat_map(listening);
     Ok(entries.filter(|entry| entry.local_address.port() == port).map(Socket::from).collect())
+}
+
+/// Whether a client has a TCP connection to one of the local `ports`.
+#[must_use]
+pub fn has_tcp_client(ports: &BTreeSet<u16>) -> bool {
+    let mut entries = tables("tcp").into_iter().flatten().flatten().filter_map(|line| parse(&line));
+    entries.any(|entry| entry.state == TcpState::Established && ports.contains(&entry.local_address.port()))
 }
 
 /// Returns the IPv6 addresses of this machine that are unsuitable for DNS records: temporary (RFC 8981), deprecated, or

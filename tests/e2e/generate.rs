@@ -578,7 +578,9 @@ fn all_balancers_write_the_same_file() {
     let mut backends = [0, 1, 2].map(start);
     let text = place.await_text(&lbs[0], "all three backends are in the file", is_whole);
     let same = |lb: &Node, path: &Path| {
-        let read = || fs::read_to_string(path).unwrap_or_default();
+        // On separate machines, both files would have the same path, and so the same marker.
+        let [own, first] = [path, &place.target()].map(|target| nginx::reload_marker(target).display().to_string());
+        let read = || fs::read_to_string(path).unwrap_or_default().replace(&own, &first);
         let context = || format!("{}\n--- expected\n{text}\n{}", read(), lb.log());
         poll_slowly(LIMIT, &format!("{} has the same bytes", path.display()), context, || {
             (read() == text).then_some(())

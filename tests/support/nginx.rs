@@ -103,6 +103,11 @@ pub fn pools_by(members: Vec<Member>, inputs: &PoolInputs) -> Pools {
     Pools::default().next(&roster, &inputs, Instant::now())
 }
 
+/// Returns the path of the file that announces a reload of the generated file `target`.
+pub fn reload_marker(target: &Path) -> PathBuf {
+    target.with_file_name(format!(".{}.reloading", target.file_name().unwrap().display()))
+}
+
 // ---- running the configuration generator ----------------------------------------------------------------------------
 
 /// The generator of nginx or HAProxy configuration, running on its own thread. Stopped on drop.

@@ -9,12 +9,12 @@ use std::{fs, thread};
 use scrimp_generate::{Config, TemplateSource};
 use support::application::Application;
 use support::haproxy::Haproxy;
-use support::nginx::Nginx;
+use support::nginx::{Nginx, reload_marker};
 use support::node::{Cluster, Successor, Via, http_get};
 use support::service::Service;
 use support::site::generate_mode;
 use support::traffic::{Load, Traffic};
-use support::{Origin, PATIENCE, Wire, eventually, program, require, short_or_full, until_within};
+use support::{Origin, PATIENCE, Wire, eventually, ok, program, require, short_or_full, until_within};
 
 use crate::program_site::ProgramSite;
 
@@ -75,7 +75,41 @@ fn reload_of_haproxy_loses_no_request() {
     assert!(deploy_under_load(&site) > 1.0, "the direct path needs reloads");
 }
 
-/// Unlike the clients of [`Traffic`], this one does not check whether its idle connection is still open.
+#[test]
+#[ignore = "needs nginx"]
+fn reload_of_nginx_loses_no_request() {
+    let nginx = Nginx::start();
+    let site = start_site("nginx", &nginx.config(TemplateSource::Nginx), DIRECT);
+    assert!(deploy_under_load(&site) > 1.0, "the direct path needs reloads");
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn announced_reload_changes_no_request() {
+    require::sandbox();
+    let (nginx, cluster) = (Nginx::start(), Cluster::new());
+    let origin = Origin::http(|request| Some(ok(&request.line)));
+    let (config, listen) = (nginx.config(TemplateSource::Nginx), cluster.listen());
+    let _lb = cluster.balancer("lb", &generate_mode("nginx", &config, DIRECT));
+    let _backend = cluster.backend("a", &[&format!("web:{},listen={}", origin.port(), listen.port())]);
+    eventually("the site is served", || http_get(listen, "x", "/").is_ok_and(|(status, _)| status == 200));
+
+    let marker = reload_marker(&config.target);
+    eventually("the reload has ended", || !marker.exists());
+    for connection in ["keep-alive", "close"] {
+        for target in ["/", "/a%2Fb//c/../%41?x=%20", "/a%0Ab%3F?", "/scrimp-reload"] {
+            let mut client = Wire::new(TcpStream::connect(listen).unwrap());
+            client.send(format!("POST {target} HTTP/1.1\r\nhost: x\r\ncontent-length: 0\r\n\r\n"));
+            let response = client.response();
+            assert_eq!(response.field("connection"), Some(connection), "{target}");
+            assert_eq!(response.text(), format!("POST {target} HTTP/1.1"));
+        }
+        fs::write(&marker, "").unwrap();
+    }
+
+    eventually("a marker that a crash has left is removed", || !marker.exists());
+}
+
 /// The old process of a reload accepts connections for a second, but lacks the domains that the new one has got.
 #[test]
 #[ignore = "needs haproxy"]
@@ -104,12 +138,23 @@ fn stopping_haproxy_redirects_a_request_for_an_unknown_host() {
 #[ignore = "needs haproxy"]
 fn reload_of_haproxy_announces_the_end_of_a_kept_connection() {
     let haproxy = Haproxy::start();
-    let site = start_site("haproxy", &haproxy.config(), DIRECT);
+    check_reload_is_announced(&start_site("haproxy", &haproxy.config(), DIRECT));
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn reload_of_nginx_announces_the_end_of_a_kept_connection() {
+    let nginx = Nginx::start();
+    check_reload_is_announced(&start_site("nginx", &nginx.config(TemplateSource::Nginx), DIRECT));
+}
+
+/// Unlike the clients of [`Traffic`], this one does not check whether its idle connection is still open.
+fn check_reload_is_announced(site: &ProgramSite) {
     let mut client = Wire::new(TcpStream::connect(site.listen[0]).unwrap());
 
     thread::scope(|scope| {
         scope.spawn(|| assert_eq!(site.run(&["restart"]).0, 0));
-        until_within("HAProxy asks the client to reconnect", 2 * PATIENCE, || {
+        until_within("the client is asked to reconnect", 2 * PATIENCE, || {
             thread::sleep(Duration::from_millis(50));
             client.send("POST /0/0 HTTP/1.1\r\nhost: x\r\ncontent-length: 0\r\n\r\n");
             let response = client.response();
@@ -144,14 +189,26 @@ fn kept_connections_follow_a_deploy_after_an_upgrade() {
 #[ignore = "interop: needs nginx and the first release"]
 fn change_of_version_that_keeps_the_paths_needs_no_reload_of_nginx() {
     require::sandbox();
+    let nginx = Nginx::start();
+    change_versions_without_a_reload("nginx", &nginx.config(TemplateSource::Nginx));
+}
+
+#[test]
+#[ignore = "interop: needs haproxy and the first release"]
+fn change_of_version_that_keeps_the_paths_needs_no_reload_of_haproxy() {
+    require::sandbox();
+    let haproxy = Haproxy::start();
+    change_versions_without_a_reload("haproxy", &haproxy.config());
+}
+
+fn change_versions_without_a_reload(template: &str, config: &Config) {
     let (old, new) = (require::tool("first-release/scrimp"), PathBuf::from(program()));
-    let (nginx, mut cluster) = (Nginx::start(), Cluster::new());
-    let config = nginx.config(TemplateSource::Nginx);
+    let mut cluster = Cluster::new();
     let mut application = Application::new(cluster.directory.path());
     application.start();
     let listen = cluster.listen();
 
-    let settings = generate_mode("nginx", &config, DIRECT);
+    let settings = generate_mode(template, config, DIRECT);
     let lb = Service::start(&mut cluster, "lb", &old, |cluster, bind| {
         cluster.balancer_at(cluster.ip, "lb", &settings, bind)
     });

@@ -1,0 +1,94 @@
+//! Keeps a reload from losing a request on a kept connection.
+//!
+//! The old process of a reload closes its idle connections at once, although a client may just be sending a request. The
+//! built-in templates have *guards* against that: `grace` for HAProxy, and `keepalive_min_timeout` for nginx 1.27.4 or
+//! later. An older nginx has no such setting. So its file ends each connection with the next response while a
+//! [`Marker`] exists, and scrimp creates the marker a second before it reloads.
+//!
+//! A guard works only once it is loaded. So a running file that lacks nothing but its guards stays, until a reload is
+//! needed for another reason.
+
+use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use scrimp_model::pool::Pools;
+use scrimp_sys::procfs;
+
+use crate::managed::AcmeCertificates;
+use crate::variables::Environment;
+use crate::{Run, apply, include, target};
+
+/// How long clients have to leave their kept connections before a reload.
+const NOTICE: Duration = Duration::from_secs(1);
+
+/// The permission bit that lets all users look up a name in a directory.
+const WORLD_SEARCHABLE: u32 = 0o001;
+
+/// Returns the path of the marker for the generated file `target`.
+pub(crate) fn marker_path(target: &Path) -> PathBuf {
+    target::hidden_sibling(&std::path::absolute(target).unwrap_or_else(|_| target.to_owned()), "reloading")
+}
+
+/// Returns the path of the marker if all users can look for it. Otherwise nginx's workers would log an error for each
+/// request.
+pub(crate) fn visible_marker_path(target: &Path) -> Option<PathBuf> {
+    let is_searchable = |directory: &Path| {
+        fs::metadata(directory).is_ok_and(|found| found.permissions().mode() & WORLD_SEARCHABLE != 0)
+    };
+
+    let marker = marker_path(target);
+    marker.ancestors().skip(1).all(is_searchable).then_some(marker)
+}
+
+/// The file that tells nginx to keep no connection. It is removed when this value is dropped.
+#[derive(Debug)]
+pub(crate) struct Marker(PathBuf);
+
+impl Marker {
+    /// Creates the marker of `target`, and gives nginx's clients time to leave. Does nothing unless the configuration
+    /// `text` looks for the marker.
+    pub(crate) async fn announce_reload(target: &Path, text: &str) -> Option<Self> {
+        let path = marker_path(target);
+        if !text.contains(path.to_str()?) {
+            return None;
+        }
+
+        let ports = include::listen_ports(text);
+        let create = move || Ok(File::create_new(&path).ok().map(|_| (Self(path), procfs::has_tcp_client(&ports))));
+        let (marker, has_clients) = apply::blocking(create).await.ok()??;
+
+        if has_clients {
+            tokio::time::sleep(NOTICE).await;
+        }
+        Some(marker)
+    }
+}
+
+impl Drop for Marker {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+impl Run {
+    /// Returns the running file if it is the one for `pools` without its guards, and need not be reloaded anyway.
+    pub(crate) async fn unguarded_file(&mut self, pools: &Arc<Pools>, acme: &AcmeCertificates) -> Option<String> {
+        if !std::mem::take(&mut self.may_lack_guards) || self.generator.apply.must_reload() {
+            return None;
+        }
+
+        let running = self.generator.apply.current_text().await?;
+        let renderer = Arc::clone(&self.generator.renderer);
+        let (pools, acme, left_out) = (Arc::clone(pools), acme.clone(), self.rejected.groups());
+        let render = move || {
+            let environment = Environment { omits_reload_guards: true, ..renderer.environment.clone() };
+            renderer.render_in(environment, &pools, &acme, &left_out)
+        };
+
+        self.may_lack_guards = apply::blocking(render).await.is_ok_and(|unguarded| unguarded.text == running);
+        self.may_lack_guards.then_some(running)
+    }
+}
