@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use scrimp_model::member::{Member, MemberState, Role, Roster};
 use scrimp_model::name::{AppName, NodeName};
-use scrimp_model::pool::{Pools, Route};
+use scrimp_model::pool::{Pools, Route, WorkerFate};
 
 use super::NodeInfo;
 
@@ -17,7 +17,8 @@ const START_GRACE: Duration = Duration::from_secs(10);
 /// How long a stopped machine stays in the roster. A younger process may never have met one.
 const ROSTER_MEMORY: Duration = Duration::from_hours(1);
 
-/// The machines with remembered routes or workers that have not had time to respond to a starting balancer.
+/// The machines that had routes or workers until this balancer restarted, and have not had time to respond to it. An
+/// outage from before the restart stays an outage.
 #[derive(Debug, Default)]
 pub(crate) struct AwaitedNodes {
     names: BTreeSet<NodeName>,
@@ -41,19 +42,18 @@ impl AwaitedNodes {
                 .get(name)
                 .is_none_or(|member| member.is_running() && (member.offer.is_none() || offers(member, app)))
         };
-        let orphans = pools.routes.iter().filter(|route| route.ends_at.is_some());
+        let orphans = pools.routes.iter().filter(|route| route.ends_at.is_some() && !route.was_down);
         let of_routes = orphans.flat_map(|route| route.nodes.iter().filter(|name| may_offer(name, &route.pool.app)));
 
-        let just_expired = pools.expired.iter().filter(|route| route.has_ended_recently(now));
-        let of_expired = just_expired.flat_map(|route| route.nodes.iter()).filter(|name| !members.contains_key(name));
-
         let workers = roster.workers();
-        let of_workers = pools.workers.recently_lost(now).filter(|&(worker, name)| {
+        let is_lost_since_start = |fate| matches!(fate, WorkerFate::Lost(since) if now.duration_since(since) <= uptime);
+        let lost = pools.workers.fates().filter(|(_, _, fate)| is_lost_since_start(*fate));
+        let of_workers = lost.filter(|&(worker, name, _)| {
             let has_worker = workers.iter().any(|one| one.node == name && one.worker.name == *worker);
             members.get(name).is_none_or(|member| member.is_running() && (member.offer.is_none() || has_worker))
         });
 
-        let names = of_routes.chain(of_expired).chain(of_workers.map(|(_, name)| name));
+        let names = of_routes.chain(of_workers.map(|(_, name, _)| name));
         Self { names: names.cloned().collect(), may_lack_stopped }
     }
 
@@ -67,7 +67,7 @@ impl AwaitedNodes {
 
     /// Whether no member offers `route` yet, but one of the awaited machines may.
     pub(crate) fn may_serve(&self, route: &Route) -> bool {
-        route.ends_at.is_some() && !self.names.is_disjoint(&route.nodes)
+        route.ends_at.is_some() && !route.was_down && !self.names.is_disjoint(&route.nodes)
     }
 
     pub(crate) fn names(&self) -> Vec<String> {
@@ -94,6 +94,18 @@ pub(crate) fn stopped_routes<'a>(
         known.iter().any(|member| member.state == MemberState::Left) && !known.iter().any(|member| member.is_running())
     };
     pools.expired.iter().filter(is_stopped).collect()
+}
+
+/// Returns the databases whose machine this balancer has not met since its start, with that machine. They are listed for
+/// as long as the roster would list a stopped machine.
+pub(crate) fn unmet_databases<'a>(
+    roster: &Roster,
+    pools: &'a Pools,
+    awaited: &AwaitedNodes,
+) -> Vec<(&'a AppName, &'a NodeName)> {
+    let members = members_by_name(roster);
+    let is_unmet = |node: &NodeName| members.get(node).is_none_or(|member| member.offer.is_none());
+    pools.elections.primaries().filter(|(_, node)| awaited.may_lack_stopped && is_unmet(node)).collect()
 }
 
 /// Returns the last run of each machine. If a balancer and a backend share a name, returns the backend.

@@ -23,7 +23,7 @@ use scrimp_report::{
 use scrimp_sys::time::Time;
 use scrimp_sys::watch::Watched;
 
-use super::absent::{AwaitedNodes, members_by_name, offers, stopped_routes};
+use super::absent::{AwaitedNodes, members_by_name, offers, stopped_routes, unmet_databases};
 use super::seeds::seed_stores;
 use super::service::{Usage, ready_state, usage_by_backend};
 use super::unhealthy::{UNHEALTHY, is_locally_unhealthy, is_unhealthy};
@@ -365,8 +365,8 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Adds the internal applications that no member offers now, if a node uses them, or if scrimp was stopped on their
-    /// machines without a drain.
+    /// Adds the internal applications that no member offers now, if a node uses them, if scrimp was stopped on their
+    /// machines without a drain, or if only the election remembers their machine.
     fn add_absent_internal_apps(&self, entries: &mut BTreeMap<AppKey<'a>, AppEntry>) {
         let Some(uses) = self.uses else { return };
         let missed = uses.iter().filter(|report| report.state == Availability::NotOffered);
@@ -381,6 +381,13 @@ impl<'a> Context<'a> {
             for name in kept.filter(is_missed).map(|app| &app.name).collect::<BTreeSet<_>>() {
                 absent.entry(name).or_default().push(self.absent_backend(node, Some(member)));
             }
+        }
+
+        for (name, node) in self.pools.map_or_default(|pools| unmet_databases(self.roster, pools, &self.awaited)) {
+            let reason = Some("this balancer has not heard from it since its own start".to_owned());
+            let backend =
+                BackendView { node: node.to_string(), state: "down".to_owned(), reason, ..BackendView::default() };
+            absent.entry(name).or_default().push(backend);
         }
 
         for (key, _) in entries.iter().filter(|(key, _)| key.listen == INTERNAL_LISTEN) {

@@ -129,7 +129,7 @@ pub(super) fn set_stopped(board: &Board, roster: &Roster, pools: &Pools, awaited
         let text =
             format!("{site} has no ready backend: scrimp was stopped on {}", list_names(site.route.nodes.iter()));
         let remedy = "start scrimp there, or wait an hour if the site was stopped on purpose";
-        site.problem(text).with_remedy(remedy).unconfirmed(awaited.may_serve(site.route))
+        site.problem(text).with_remedy(remedy)
     };
     board.set(STOPPED, group(stopped_routes(roster, pools, awaited, now), pools).iter().map(problem));
 }

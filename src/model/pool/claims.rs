@@ -296,6 +296,7 @@ impl<'a> RouteBuilder<'a> {
                 is_limited,
                 ends_at: Some(ended_at),
                 confirmed_at: known.and_then(|known| known.confirmed_at),
+                was_down: known.is_some_and(|known| known.was_down),
                 former: None,
                 https: AutoHttps::None,
             });
@@ -520,6 +521,7 @@ impl<'a> RouteBuilder<'a> {
             is_limited,
             ends_at: None,
             confirmed_at,
+            was_down: false,
             former,
             https: AutoHttps::None,
         };

@@ -76,7 +76,7 @@ pub fn read_known_routes(text: &str, roster: &Roster, start: Start, now: Instant
     let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')).take(ROUTES_MAX);
     let routes = lines.filter_map(|line| read_line(line, start, now));
     let is_informative =
-        |route: &Route| is_outage(route) || route.pool.drained_since.is_some() || !route.nodes.is_subset(&heard);
+        |route: &Route| route.was_down || route.pool.drained_since.is_some() || !route.nodes.is_subset(&heard);
     routes.filter(is_informative).collect()
 }
 
@@ -87,12 +87,6 @@ pub fn is_known_routes_line(line: &str, start: Start) -> bool {
     parse_line(line, start, now).is_some()
         || workers::read_line(line, start, now).is_some()
         || primary::line::is_known(line)
-}
-
-/// Whether the balancer that serialized the `learned` route could reach none of its backends. A parsed route has no
-/// backends, so the parser stores this fact in `is_last_resort`.
-fn is_outage(learned: &Route) -> bool {
-    learned.pool.is_last_resort
 }
 
 /// Adds the `learned` routes, which other balancers or an earlier process have saved, to the routes of a balancer's `own`
@@ -132,7 +126,7 @@ fn supersedes(learned: &Route, known: &Route) -> bool {
         // All machines of the learned route were seen drained here, so it matters only if they have served since.
         (Some(since), None) if learned.nodes.is_subset(&known.nodes) => is_newer && is_confirmed_after(learned, since),
         // The learned route has a machine that was not seen drained here. If neither version is newer, an outage wins.
-        (Some(_), None) => is_newer || (is_outage(learned) && !is_newer_than(known, learned)),
+        (Some(_), None) => is_newer || (learned.was_down && !is_newer_than(known, learned)),
         (None, Some(since)) => {
             let is_drained_since = known.confirmed_at.is_none_or(|at| is_before(at, since));
             is_newer || (is_drained_since && known.nodes.is_subset(&learned.nodes))
@@ -241,7 +235,7 @@ pub(super) fn parse_line(line: &str, start: Start, now: Instant) -> Option<Route
     let nodes: BTreeSet<NodeName> = nodes.split(',').filter_map(|name| name.parse().ok()).take(NODES_MAX).collect();
 
     let site = if is_limited { domain.clone() } else { None };
-    let pool = Pool { is_last_resort: state == "outage", drained_since, ..empty_pool(app.parse().ok()?, site, &nodes) };
+    let pool = Pool { drained_since, ..empty_pool(app.parse().ok()?, site, &nodes) };
 
     Some(Route {
         listen: listen.parse().ok()?,
@@ -255,6 +249,7 @@ pub(super) fn parse_line(line: &str, start: Start, now: Instant) -> Option<Route
         is_limited,
         ends_at: Some(end),
         confirmed_at: read_time(confirmed, start).map(|at| at.min(now)),
+        was_down: state == "outage",
         former: None,
         https: AutoHttps::None,
     })

@@ -461,6 +461,12 @@ impl Elections {
         elections
     }
 
+    /// Returns each database with its primary, unless that machine has given it up.
+    pub fn primaries(&self) -> impl Iterator<Item = (&AppName, &NodeName)> {
+        let held = self.0.iter().filter(|(_, election)| !election.is_released);
+        held.filter_map(|(app, election)| Some((app, election.primary.as_ref()?)))
+    }
+
     /// Advances the election of each database's primary by one step. Returns the next state, and a [`Database`] for
     /// each offered application that needs a primary instead of load balancing.
     pub(super) fn next(

@@ -38,6 +38,8 @@ pub struct Route {
     /// The age of this knowledge: when a balancer last saw which machines serve the route, or saw its maintenance begin
     /// or end. A conclusion from old knowledge keeps the old time. `None` if no balancer has seen any of that.
     pub confirmed_at: Option<Instant>,
+    /// Whether no member has offered the route to this process, and the process that saved it could reach no backend.
+    pub was_down: bool,
     /// The application that had this route until another one took it over while all its backends were gone, and until
     /// when it can reclaim the route.
     pub former: Option<(AppName, Instant)>,

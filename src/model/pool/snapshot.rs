@@ -110,6 +110,7 @@ impl Snapshot {
                 is_limited: false,
                 ends_at: None,
                 confirmed_at: None,
+                was_down: false,
                 former: None,
                 https,
             });

@@ -76,6 +76,41 @@ fn stopped_application_is_shown_after_its_route_has_expired() {
 }
 
 #[test]
+fn restart_hides_no_earlier_outage() {
+    for (signal, protocol) in
+        [(Signal::TERM, "http"), (Signal::KILL, "http"), (Signal::TERM, "tcp"), (Signal::KILL, "tcp")]
+    {
+        let (mut site, origin) = (Site::with_page(""), Origin::named("web"));
+        let backend = site.backend("web-1", format!("{}/{protocol}", origin.port()));
+        site.lb.wait_ready_backends("web", 1);
+        backend.signal(signal);
+        site.lb.wait_problem(&["web-1", "no ready backend"]);
+
+        restart(&mut site, || ());
+        site.lb.wait_json("/v1/apps", "the saved route", |apps| apps["apps"][0].is_object());
+        let (status, text) = site.lb.command("status");
+        assert!(
+            status == 3 && text.contains("no ready backend") && !text.contains("waiting for"),
+            "{protocol}: {text}"
+        );
+    }
+}
+
+#[test]
+fn unused_database_keeps_its_row_in_a_restart() {
+    let (mut site, origin) = (Site::with_page(""), Origin::line("db"));
+    let offer = format!("[[app]]\nname = 'db'\nprotocol = 'tcp'\nport = {}\ninternal = true\n", origin.port());
+    let key = site.cluster.key_with("db-1", "--offer db");
+    let mut database = site.cluster.start("backend", "db-1", &offer, &["--key", &key]);
+    site.lb.wait_ready_backends("db", 1);
+
+    database.end();
+    restart(&mut site, || ());
+    site.lb.wait_json("/v1/apps", "the database is listed", |apps| apps["apps"][0]["name"] == "db");
+    site.lb.expect("apps", 0, &["db: internal", "db-1: this balancer has not heard from it"]);
+}
+
+#[test]
 fn dropped_domain_is_no_outage_after_a_stop_and_a_restart() {
     let (mut site, origin) = (Site::with_page("hold = '0s'"), Origin::named("web"));
     let app = format!("[[app]]\nname = 'web'\nport = {}\nlisten = {}\n", origin.port(), site.listen.port());
