@@ -58,6 +58,8 @@ fn ambiguous_or_invalid_assignment_is_refused() {
         ("A=${X?y}", Refusal::UnsetReference),
         ("A=${x:-y}", Refusal::UnsetReference),
         ("A=ab${X:-y}", Refusal::UnsetReference),
+        ("A=pw-${X:-y}-z", Refusal::UnsetReference),
+        ("A=a!${X:-y}!b", Refusal::UnsetReference),
         ("A=\"${X:-y}cd\" # note", Refusal::UnsetReference),
         ("A=${C:-${x+y}}", Refusal::UnsetReference),
         ("export\tA=pass #word", Refusal::Hash),
@@ -149,8 +151,8 @@ proptest! {
 
     #[test]
     fn password_is_kept_or_refused(password in r"[a-z1]{1,2}([#$]|\$\{[xX1]:?[-+?=]?y?\}|[a-z1{}+?:-]){1,4}[a-z1]") {
-        // Only a default between two punctuation marks counts as a reference.
-        prop_assume!(!password.contains("${X:-"));
+        // Only a default that is a whole part of a URL counts as a reference.
+        prop_assume!(!password.contains(":${X:-"));
         if let Ok(value) = value(&format!("A={password}")) {
             prop_assert_eq!(&value, &password);
         }
