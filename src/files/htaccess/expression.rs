@@ -45,7 +45,8 @@ impl<'a> Reader<'a> {
         } else if self.take("!") || self.take("not ") {
             Some(!self.term(depth + 1)?)
         } else if self.take("(") {
-            self.disjunction(depth + 1).filter(|_| self.take(")"))
+            let truth = self.disjunction(depth + 1)?;
+            self.take(")").then_some(truth)
         } else if self.take("true") {
             Some(Truth::Yes)
         } else if self.take("false") {
@@ -140,7 +141,11 @@ impl<'a> Reader<'a> {
             return None;
         }
 
-        let argument = self.word(depth + 1).filter(|_| self.take(")"))?;
+        let argument = self.word(depth + 1)?;
+        if !self.take(")") {
+            return None;
+        }
+
         Some(argument.and_then(|argument| match name.to_ascii_lowercase().as_str() {
             "req" | "http" | "req_novary" => Some(self.subject.header(&argument)),
             "tolower" => Some(argument.to_ascii_lowercase()),

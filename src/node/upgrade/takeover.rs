@@ -195,14 +195,16 @@ impl Takeover {
 }
 
 /// Whether the old process is a build before 0.10.0, with which no later version shares a cluster. A backend's handover
-/// does not show that, but only such a build has the command `remove`. Returns `false` if its binary cannot be run.
+/// does not show that, but only such a build has the command `remove`. Returns `false` if its binary cannot be run,
+/// as that of a balancer with capabilities, or if it hangs.
 async fn is_before_first_release() -> bool {
     let peer = OLD_PROCESS.lock().as_ref().map(rustix::net::sockopt::socket_peercred);
     let Some(Ok(peer)) = peer else { return false };
 
     let mut help = tokio::process::Command::new(format!("/proc/{}/exe", peer.pid.as_raw_nonzero()));
     help.args(["remove", "--help"]).env_clear().stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    help.status().await.is_ok_and(|status| status.success())
+    let status = tokio::time::timeout(HELP_TIMEOUT, help.kill_on_drop(true).status()).await;
+    matches!(status, Ok(Ok(status)) if status.success())
 }
 
 /// Returns the message for a refusal that only a restart of `subject` overcomes.
@@ -218,5 +220,8 @@ fn read_count(text: &str) -> Option<(SocketAddr, u32)> {
     let (address, count) = text.split_once('=')?;
     Some((address.parse().ok()?, count.parse().ok()?))
 }
+
+/// How long the old binary may take to print its help.
+const HELP_TIMEOUT: Duration = Duration::from_secs(3);
 
 const GONE: &str = "the old process does not want to be replaced any more";

@@ -148,10 +148,10 @@ impl Queueing {
 /// leave or are evicted, is only busy.
 #[derive(Default)]
 struct Fullness {
-    /// Whether a client has waited, and there has been no room since. This outlasts that client, because a balancer that
-    /// is not ready may get no others.
+    /// Whether a client has had to wait, and no slot has become free since. It stays set when that client gives up,
+    /// because no new clients may come to a balancer that is not ready.
     is_blocked: bool,
-    /// Rises with each check at which the proxy is blocked, up to [`FULL_CHECKS`], and falls with each other one.
+    /// A counter from 0 to [`FULL_CHECKS`]. Each check adds one if the proxy is blocked, and subtracts one if not.
     level: u8,
     is_full: bool,
 }
