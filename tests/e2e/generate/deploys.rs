@@ -225,6 +225,7 @@ fn change_versions_without_a_reload(template: &str, config: &Config) {
     for (service, program) in [(&lb, &new), (&backend, &new), (&lb, &old)] {
         traffic.wait_for(200);
         service.upgrade(program);
+        eventually("the file is up to date", || lb.node.metric("scrimp_generate_up_to_date") == Some(1.0));
         traffic.wait_for(200);
         assert_eq!(fs::read_to_string(&config.target).unwrap(), file);
         assert_eq!(lb.node.metric("scrimp_generate_reloads_total"), Some(0.0), "{}", lb.node.log());

@@ -84,7 +84,7 @@ fn restart_hides_no_earlier_outage() {
         let backend = site.backend("web-1", format!("{}/{protocol}", origin.port()));
         site.lb.wait_ready_backends("web", 1);
         backend.signal(signal);
-        site.lb.wait_problem(&["web-1", "no ready backend"]);
+        site.lb.wait_problem(&["web-1", "application web"]);
 
         restart(&mut site, || ());
         site.lb.wait_json("/v1/apps", "the saved route", |apps| apps["apps"][0].is_object());
