@@ -4,6 +4,10 @@
 //! decides which files it opens to the public. A denial applies if scrimp cannot check its condition. Only one for
 //! single clients, such as a banned address, does not apply, and this module logs a warning for it.
 //!
+//! A `RewriteRule` refuses a request with `F`, `G`, or `R=` and an error status, subject to its `RewriteCond` and to
+//! earlier rules with `L`, `S` or `C`. `Redirect` and `RedirectMatch` refuse with an error status. A grant counts
+//! neither in `<If>`, `<ElseIf>` or `<Else>`, nor in an `<IfModule>` or `<IfVersion>` that Apache 2.4 may skip.
+//!
 //! Like Apache, it reads the files for each request, so a new denial takes effect at once.
 
 mod expression;

@@ -35,7 +35,8 @@ pub(super) const BACKLOG: i32 = 1024;
 /// Maximum segment size (MSS) of all connections, in both directions. With its headers, a packet stays below IPv6's
 /// minimum MTU of 1,280 bytes. That avoids path MTU discovery, which fails where a router drops larger packets and
 /// sends no ICMP. The headers use 1 % more of the bandwidth than at an MTU of 1,500, and 6 % more than at 9,000. Each
-/// packet costs CPU time too, especially if the network card has no segmentation offload.
+/// packet costs CPU time too, especially if the network card has no segmentation offload: there are about 20 % more
+/// packets than at an MTU of 1,500, and 7 times as many as at 9,000.
 pub(super) const SEGMENT_BYTES_MAX: u32 = 1200;
 
 /// The limit on connections from the addresses of members.
