@@ -170,7 +170,8 @@ mod tests {
     use scrimp_model::member::{Member, NodeId, Reach, Role, Roster};
     use scrimp_model::name::Port;
     use scrimp_model::pass::{IssuedName, Origin, Pass};
-    use scrimp_model::pool::{Allow, AllowRule, PoolInputs, PoolSettings};
+    use scrimp_model::pool::PoolInputs;
+    use scrimp_model::pool_settings::{Allow, AllowRule, PoolSettings};
 
     use super::*;
 

@@ -13,9 +13,9 @@ use clap::builder::{PossibleValue, PossibleValuesParser, StringValueParser, Type
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueHint};
 use scrimp_model::alert::AlertId;
 use scrimp_model::app::UserName;
+use scrimp_model::closed_id::ClosedId;
 use scrimp_model::member::Role;
 use scrimp_model::name::{AppName, NodeName, ProgramName, SiteName};
-use scrimp_model::pool::ClosedId;
 
 /// The exit status for an invalid configuration (`EX_CONFIG` in sysexits.h). For a usage error, clap exits with 2.
 pub const EXIT_CONFIG: u8 = 78;

@@ -13,8 +13,7 @@ use scrimp_generate::{Generator, LbSettings, TemplateSource};
 use scrimp_model::app::PRIVATE_NETWORKS;
 use scrimp_model::certificate::{BackendTls, Certificate};
 use scrimp_model::name::{AppName, DomainPattern};
-use scrimp_model::pool::Direct;
-use scrimp_model::pool::{Allow, AllowRule, PoolSettings};
+use scrimp_model::pool_settings::{Allow, AllowRule, Direct, PoolSettings};
 use scrimp_model::proxy_settings::{
     self, Https, Limits, OnRemoval, RequestLog, RequestLogFormat, TemporaryFiles, Timeouts,
 };

@@ -11,7 +11,7 @@ use std::fmt::Write as _;
 use ipnet::IpNet;
 use scrimp_acme::{Authority, Mode};
 use scrimp_model::app::PRIVATE_NETWORKS;
-use scrimp_model::pool::{AllowRule, Direct};
+use scrimp_model::pool_settings::{AllowRule, Direct};
 use scrimp_model::redact;
 use scrimp_model::shared_settings::{SharedSetting, SharedValue};
 use scrimp_provider::dns::DnsSettings;

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use scrimp_model::Failure;
 use scrimp_model::name::Hostname;
-use scrimp_model::pool::forbidden;
+use scrimp_model::network::forbidden;
 use scrimp_sys::local_address::OwnAddresses;
 
 use super::Source;

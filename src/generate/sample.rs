@@ -7,7 +7,8 @@ use std::time::Instant;
 
 use scrimp_model::app::{App, AppState, Offer};
 use scrimp_model::member::{Member, NodeId, Role, Roster};
-use scrimp_model::pool::{Allow, AllowRule, PoolInputs, PoolSettings, Pools};
+use scrimp_model::pool::{PoolInputs, Pools};
+use scrimp_model::pool_settings::{Allow, AllowRule, PoolSettings};
 
 /// The address of the made-up backend, from the range for documentation (RFC 5737).
 const BACKEND: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
@@ -25,7 +26,7 @@ pub(crate) fn pools(app: &App, now: Instant) -> Pools {
 
     let ports = [app.listen].into();
     let allow = Allow { rules: vec![AllowRule { ports, ..AllowRule::default() }] };
-    let direct = scrimp_model::pool::Direct::Networks(vec![ipnet::Ipv4Net::default().into()]);
+    let direct = scrimp_model::pool_settings::Direct::Networks(vec![ipnet::Ipv4Net::default().into()]);
     let inputs =
         PoolInputs { settings: PoolSettings { allow, direct, ..PoolSettings::default() }, ..PoolInputs::default() };
 

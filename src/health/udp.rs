@@ -5,7 +5,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use scrimp_model::Failure;
-use scrimp_model::pool::receives;
+use scrimp_model::network::receives;
 use scrimp_sys::procfs;
 use tokio::net::UdpSocket;
 

@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use scrimp_model::app::{App, Transport};
-use scrimp_model::backend::Section;
 use scrimp_model::deploy::{CheckState, FaultCounts, TakeoverTraffic, TrafficReport};
 use scrimp_model::member::NodeId;
 use scrimp_model::name::NodeName;
+use scrimp_model::section::Section;
 use scrimp_model::smoke::PageResult;
 
 use crate::rules::{OVERTIME, REPORT_TIMEOUT, ROUND_PAUSE};

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use scrimp_model::alert::PageName;
-use scrimp_model::backend::Section;
-use scrimp_model::outlier::{Outlier, SECTIONS_MAX, Severity, Symptom};
+use scrimp_model::outlier::{Outlier, Severity, Symptom};
+use scrimp_model::section::{SECTIONS_MAX, Section};
 use scrimp_model::smoke::{Page, PageResult, SmokeTest};
 
 use crate::check::Conclusion;

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::backend::Section;
 use crate::document::digest_of;
 use crate::member::NodeId;
 use crate::name::{AppName, NodeName, ProgramName};
+use crate::section::Section;
 use crate::smoke::Page;
 
 /// Maximum number of alerts in a ledger. With the other limits, an [`AlertState`] has about 30 KiB of JSON.

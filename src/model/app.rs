@@ -1,10 +1,12 @@
 //! Applications as backends advertise them ("offers"), and their settings.
 
 mod cache;
+mod claims;
 mod clients;
 mod encoding;
 mod keys;
 mod limits;
+mod opened;
 mod rules;
 mod settings;
 
@@ -15,11 +17,13 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 pub use cache::{CACHE_TIME_MAX, IgnoredName, without_ignored_parameters};
+pub use claims::claimed_routes;
 pub use clients::{ClientRange, Clients, PRIVATE_NETWORKS};
 use encoding::EncodedApp;
 pub use encoding::RawField;
 pub use keys::AppKey;
 pub use limits::AppLimits;
+pub use opened::opened_paths;
 pub use rules::{
     BackendValues, Case, Extension, FixedHeader, FixedHeaders, FixedResponse, Found, LoginServer, Method, PATHS_MAX,
     PasswordHash, PathValues, Period, Place, RULES_MAX, Rate, RateLimit, Redirect, Rule, RuleError, RuleRedirect,

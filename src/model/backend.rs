@@ -23,7 +23,7 @@ pub use awaited_sections::AwaitedSections;
 pub use bandwidth::{Direction, Pace, Transfer, piece_bytes};
 pub use client_bucket::ClientBucket;
 pub use condition::{BackendHealth, CONNECT_PROBE_TIMEOUT, Condition, ConnectFailure, Drain, HealthReason};
-pub use incidents::{GoodPaths, Incident, IncidentKind, LATE, PathHash, Section};
+pub use incidents::{GoodPaths, Incident, IncidentKind, LATE, PathHash};
 use last_minute::LastMinute;
 use parking_lot::Mutex;
 pub use refusals::Refusals;

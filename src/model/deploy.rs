@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::alert::Line;
-use crate::backend::Section;
 use crate::name::{APP_NAME_BYTES_MAX, AppName, Port, Release};
+use crate::section::Section;
 
 /// Maximum number of applications that a node lists in gossip for a running deploy, and likewise for its last finished
 /// deploy. With more, its member record might not fit into a datagram.

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-pub use split::{SECTIONS_MAX, Split, SplitRequest};
+pub use split::{Split, SplitRequest};
 
 use crate::alert::PageName;
-use crate::backend::Section;
 use crate::name::{AppName, NodeName};
 use crate::pool::EndpointKey;
+use crate::section::Section;
 
 /// The result of outlier detection. It is an input of the pools.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

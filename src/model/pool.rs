@@ -9,7 +9,7 @@
 //!
 //! 1. **Read the offers** (`offers.rs`). Applications from service discovery ([`ListedApp`]) are read like offered ones.
 //!    - `verdicts.rs` validates the settings, and `budget.rs` limits the memory that they take.
-//!    - `limited.rs` checks the node's pass, `destination.rs` the address, and `allow.rs` the setting `lb.allow`.
+//!    - `limited.rs` checks the node's pass, and `destination.rs` the address. `lb.allow` must permit each route.
 //!    - `paths.rs` chooses the direct [`Path`] or the tunnel. `alias.rs` gives a tunnelled application its address.
 //!    - `endpoint.rs` creates the [`Endpoint`], with its health and its load counters.
 //!    - In generate mode, `stable_alias.rs` lets the new program of a deploy take over the address of the old one.
@@ -62,12 +62,10 @@
 
 mod access;
 mod alias;
-mod allow;
 mod budget;
 mod claims;
 mod deleted;
 mod destination;
-mod direct;
 mod ejection;
 mod endpoint;
 mod https;
@@ -96,13 +94,11 @@ use std::time::Instant;
 
 pub use access::RemoteMember;
 pub use alias::Aliases;
-pub use allow::{Allow, AllowRule};
-use budget::Prices;
+pub use budget::check_overlap;
 use claims::{RouteBuilder, Tables};
 use deleted::Deletions;
 use destination::ClusterMap;
-pub use destination::{Machine, forbidden, receives, unwrap_ipv4};
-pub use direct::Direct;
+pub use destination::Machine;
 pub use ejection::{Choice, Ejection};
 pub use endpoint::{ConnectFailures, EVIDENCE, Endpoint, EndpointKey, Unreachable};
 pub use https::{AutoHttps, SecureHosts};
@@ -113,8 +109,8 @@ pub use offers::ProgramPair;
 pub use origin::{Origin, Validity};
 pub use pace::OfferPace;
 pub use paths::{Addresses, Path};
-pub use primary::{Database, Elections, PrimaryChoice, Votes, WaitingOffer, next_primary_term, next_standby};
-pub use protected::{ClosedId, Protections, opened_paths};
+pub use primary::{Database, Elections, Votes, WaitingOffer};
+pub use protected::Protections;
 pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
 pub use snapshot::{MissingPool, Snapshot};
 pub use verdicts::UPGRADE_HINT;
@@ -122,95 +118,19 @@ use verdicts::Verdicts;
 pub use workers::{KnownWorkers, WorkerFate};
 
 use crate::alert::Awaited;
-use crate::app::{App, AppKey, AppSettings, AppState, IpProtocol, PolicyName, RuleTable, Transport};
+use crate::app::{App, AppKey, AppSettings, AppState, IpProtocol, RuleTable, Transport};
 use crate::backend::{AppLoad, Backend, BackendHealth, ConnectFailure, Drain, HealthReason, Lease, Load};
 use crate::balance::{Balancer, CookieKey};
+use crate::closed_id::ClosedId;
 use crate::member::{Member, NodeId, Roster};
 use crate::name::{AppName, DomainPattern, NodeName, Port};
 use crate::outlier::Findings;
 use crate::pass::{Pass, PassDigest};
 use crate::path::RequestPath;
+use crate::pool_settings::PoolSettings;
 use crate::ready_path::Identity;
 use crate::share::Owner;
 use crate::tunnel::{INTERNAL_LISTEN, LocalApps, is_internal};
-
-/// The settings in `[lb]` that decide how offers become pools. A reload replaces them as a whole.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PoolSettings {
-    /// The domains and listen ports that backends may claim (`lb.allow`).
-    pub allow: Allow,
-    /// The networks in which requests may travel in clear text (`lb.direct`).
-    pub direct: Direct,
-    /// The default load balancing policy.
-    pub policy: PolicyName,
-    /// Whether port 80 redirects to HTTPS at all (`lb.https-redirect`).
-    pub https_redirect: bool,
-    /// Whether requests can wait for a backend. In nginx and HAProxy they cannot: see [`AppState::Pausing`].
-    pub can_hold: bool,
-    /// Whether `lb.hold = "0s"` turns off the built-in proxy's queue, so that no request waits for a backend.
-    pub lacks_queue: bool,
-    /// Whether the proxy loads another copy of the system's CA bundle for each configuration block that has a backend
-    /// with TLS. nginx does, so such backends cost it more memory.
-    pub copies_ca_bundle: bool,
-    /// Whether port 80 stays open even without routes, because the failover is on and needs the readiness check there.
-    pub keeps_port_80: bool,
-    /// Whether `lb.trusted-proxies` covers all addresses of an IP family, so that any client can forge its address.
-    pub trusts_any_proxy: bool,
-    /// Whether `lb.trusted-proxies` is set. A proxy in front may then serve HTTPS for hosts without a certificate here.
-    pub has_trusted_proxies: bool,
-    /// Whether automatic HTTPS is on, so that a new host may get a certificate.
-    pub has_acme: bool,
-    /// The largest request body that the proxy can buffer: `lb.temporary-files.max-size`. `None` in generate mode.
-    pub buffered_bytes_max: Option<u64>,
-}
-
-impl Default for PoolSettings {
-    fn default() -> Self {
-        Self {
-            allow: Allow::default(),
-            direct: Direct::Unset,
-            policy: PolicyName::default(),
-            https_redirect: true,
-            can_hold: true,
-            lacks_queue: false,
-            copies_ca_bundle: false,
-            keeps_port_80: false,
-            trusts_any_proxy: false,
-            has_trusted_proxies: false,
-            has_acme: false,
-            buffered_bytes_max: None,
-        }
-    }
-}
-
-impl PoolSettings {
-    /// Checks that the memory budget of `node` has room for its `offered` applications and their `proposed`
-    /// replacements together. Passes if the offered ones exceed the budget already, because the deploy may be the fix.
-    ///
-    /// # Errors
-    /// With the refusal of the first proposed application.
-    pub fn check_overlap(&self, node: NodeId, offered: &[&App], proposed: &[App]) -> Result<(), Refused> {
-        let Some(first) = proposed.first() else { return Ok(()) };
-        let fits = |proposed: &[App]| {
-            let apps = offered.iter().copied().chain(proposed);
-            self.prices().excess(apps.map(|app| (node, app))).is_empty()
-        };
-
-        if fits(proposed) || !fits(&[]) { Ok(()) } else { Err(budget::overlap_refusal().of(node, &first.name)) }
-    }
-
-    /// Returns how much memory each endpoint, route and rule of an offer takes in this balancer's mode: the built-in
-    /// proxy, or generate mode.
-    fn prices(&self) -> Prices {
-        // `can_hold` also tells the mode, because only the built-in proxy can make requests wait for a backend.
-        let is_proxy = self.can_hold;
-        match (is_proxy, self.copies_ca_bundle) {
-            (true, _) => Prices::PROXY,
-            (false, false) => Prices::GENERATE,
-            (false, true) => Prices::GENERATE_WITH_BUNDLE,
-        }
-    }
-}
 
 /// All that [`Pools::next`] needs besides the roster: the balancer's settings, and its observations.
 ///

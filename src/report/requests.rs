@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use scrimp_model::alert::AlertId;
+use scrimp_model::closed_id::ClosedId;
 use scrimp_model::name::{AppName, NodeName, ProgramName, SiteName};
-use scrimp_model::pool::ClosedId;
 use tokio::sync::oneshot;
 
 /// A request from the admin API to drain, undrain or restart what this node serves.

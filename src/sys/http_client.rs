@@ -18,7 +18,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use reqwest::redirect::Policy;
-use scrimp_model::pool::forbidden;
+use scrimp_model::network::forbidden;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::lookup_host;
 use tokio_util::task::AbortOnDropHandle;

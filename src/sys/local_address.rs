@@ -4,7 +4,7 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-use scrimp_model::pool::unwrap_ipv4;
+use scrimp_model::network::unwrap_ipv4;
 use scrimp_model::tunnel::alias_port;
 
 /// The port of the discard service (RFC 863). Route lookups use it where they need some port.

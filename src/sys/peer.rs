@@ -16,7 +16,7 @@ use std::os::fd::AsFd;
 use nix::sys::socket::{setsockopt, sockopt};
 use scrimp_model::Failure;
 use scrimp_model::app::IpProtocol;
-use scrimp_model::pool::receives;
+use scrimp_model::network::receives;
 use scrimp_model::tunnel::{LocalAddress, Location};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};

@@ -15,7 +15,7 @@ use scrimp_health::Check;
 use scrimp_model::app::{App, AppSettings, PolicyName, Protocol};
 use scrimp_model::member::Role;
 use scrimp_model::name::{PathPrefix, Port, Weight};
-use scrimp_model::pool::{Allow, AllowRule};
+use scrimp_model::pool_settings::{Allow, AllowRule};
 use scrimp_proxy::{Limits, OnRemoval, RequestLog, RequestLogFormat, Timeouts};
 use scrimp_report::log::LogFormat;
 use scrimp_spot::{Cloud, Setting, Source};

@@ -14,7 +14,8 @@ use scrimp_model::app::{App, AppState, Offer, PolicyName, Protocol};
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::Port;
-use scrimp_model::pool::{PoolInputs, PoolSettings, Pools};
+use scrimp_model::pool::{PoolInputs, Pools};
+use scrimp_model::pool_settings::PoolSettings;
 use scrimp_report::{GenerateCounters, GenerateReport};
 use scrimp_sys::procfs;
 use scrimp_sys::watch::Watched as _;
@@ -98,7 +99,7 @@ pub fn pools_by(members: Vec<Member>, inputs: &PoolInputs) -> Pools {
     // These members have no tunnel, so allow direct connections to every address.
     let mut inputs = inputs.clone();
     let everywhere = ["0.0.0.0/0", "::/0"].map(|network| network.parse().unwrap());
-    inputs.settings.direct = scrimp_model::pool::Direct::Networks(everywhere.into());
+    inputs.settings.direct = scrimp_model::pool_settings::Direct::Networks(everywhere.into());
 
     Pools::default().next(&roster, &inputs, Instant::now())
 }

@@ -1,8 +1,7 @@
 //! Reports the protected paths that a deploy or a deletion opens.
 
 use scrimp_config::{Config, Purpose, SiteFile};
-use scrimp_model::app::App;
-use scrimp_model::pool::opened_paths;
+use scrimp_model::app::{App, opened_paths};
 
 use crate::setup;
 

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use scrimp_model::member::{MemberState, NodeId};
-use scrimp_model::pool::forbidden;
+use scrimp_model::network::forbidden;
 use scrimp_model::ready_path::sockets;
 use scrimp_report::balancers::OtherBalancer;
 use scrimp_report::failover::Reachability;

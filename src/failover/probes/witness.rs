@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use scrimp_model::member::Roster;
 use scrimp_model::name::ClusterName;
-use scrimp_model::pool::forbidden;
+use scrimp_model::network::forbidden;
 use scrimp_model::ready_path::PORT;
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{JoinReport, list_names};

@@ -7,11 +7,11 @@ use std::sync::LazyLock;
 use bytes::{BufMut as _, BytesMut};
 use foca::{Codec as _, Header, Member, State};
 use scrimp_model::app::{APPS_MAX, AppState, DOMAINS_MAX, VERSIONS_MAX};
-use scrimp_model::backend::Section;
 use scrimp_model::deploy::{
     CheckState, DEPLOY_APPS_MAX, FaultCounts, REPORTED_SECTIONS_MAX, TakeoverTraffic, TrafficReport,
 };
 use scrimp_model::key::KeyId;
+use scrimp_model::section::Section;
 use scrimp_report::OfferProblem;
 use scrimp_report::warning::OfferWarning;
 

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use super::Section;
 use crate::name::NodeName;
+use crate::section::Section;
 
 /// The sections of one application that open alerts wait for, at most one for each machine. They belong to the
 /// application and not to a backend, so that they survive a deploy.

@@ -13,10 +13,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::backend::Section;
-
-/// Maximum number of entries in a table that is keyed by [`Section`].
-pub const SECTIONS_MAX: usize = 32;
+use crate::section::Section;
 
 /// In the A/B test of two backends, a failed request adds 1 to the failure score of the backend that failed, and
 /// subtracts this amount from the score of the other.

@@ -8,14 +8,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::Direct;
-use super::destination::{ClusterMap, forbidden};
+use super::destination::ClusterMap;
 use super::{Pool, Pools, PortRoutes, Route};
 use crate::app::{Case, Clients, PathValues, RuleTable};
 use crate::backend::{Backend, BackendHealth, HealthReason};
 use crate::member::{Member, MemberState, Roster};
 use crate::name::{Hostname, NodeName, PathPrefix};
+use crate::network::forbidden;
 use crate::path::RequestPath;
+use crate::pool_settings::Direct;
 
 impl Pools {
     /// Whether a client may use a pool.

@@ -20,15 +20,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use super::destination::Refusal;
-use super::offers::claimed_routes;
-use super::{Pool, Route};
+use super::{Pool, Refused, Route};
 use crate::app::{
     App, AppSettings, Clients, FixedHeader, FixedResponse, RULES_MAX, Redirect, Rule, Switch, Users, VERSIONS_MAX,
-    count_cases,
+    claimed_routes, count_cases,
 };
 use crate::balance::schedule_bytes;
 use crate::member::NodeId;
 use crate::name::{AppName, DomainPattern, PathPrefix, Port};
+use crate::pool_settings::PoolSettings;
 
 /// The memory that the offers of one backend (identified by its cryptographic key) may take on a balancer, in bytes. It
 /// covers the routes and pools built from them, and of the offers themselves only the rules.
@@ -65,7 +65,7 @@ pub(super) struct Prices {
     /// apart.
     zone: Option<usize>,
     /// The memory for the copy of the CA bundle in each nginx block that verifies its backends, in bytes: see
-    /// [`PoolSettings::copies_ca_bundle`](super::PoolSettings::copies_ca_bundle).
+    /// [`PoolSettings::copies_ca_bundle`].
     bundle: usize,
 }
 
@@ -100,6 +100,17 @@ impl Prices {
     /// configuration. `bundle` is only about half of that size, because each block is counted twice: as part of its
     /// pool, and as part of its `server`.
     pub(super) const GENERATE_WITH_BUNDLE: Self = Self { bundle: 400 << 10, ..Self::GENERATE };
+
+    /// Returns the prices in this balancer's mode: the built-in proxy, or generate mode.
+    pub(super) fn of(settings: &PoolSettings) -> Self {
+        // `can_hold` also tells the mode, because only the built-in proxy can make requests wait for a backend.
+        let is_proxy = settings.can_hold;
+        match (is_proxy, settings.copies_ca_bundle) {
+            (true, _) => Self::PROXY,
+            (false, false) => Self::GENERATE,
+            (false, true) => Self::GENERATE_WITH_BUNDLE,
+        }
+    }
 
     /// Takes all applications that are offered with one backend key, and returns those that do not fit into its memory
     /// budget. The largest are excluded first.
@@ -390,8 +401,23 @@ pub(super) fn refusal() -> Refusal {
     }
 }
 
+/// Checks that the memory budget of `node` has room for its `offered` applications and their `proposed` replacements
+/// together. Passes if the offered ones exceed the budget already, because the deploy may be the fix.
+///
+/// # Errors
+/// With the refusal of the first proposed application.
+pub fn check_overlap(settings: &PoolSettings, node: NodeId, offered: &[&App], proposed: &[App]) -> Result<(), Refused> {
+    let Some(first) = proposed.first() else { return Ok(()) };
+    let fits = |proposed: &[App]| {
+        let apps = offered.iter().copied().chain(proposed);
+        Prices::of(settings).excess(apps.map(|app| (node, app))).is_empty()
+    };
+
+    if fits(proposed) || !fits(&[]) { Ok(()) } else { Err(overlap_refusal().of(node, &first.name)) }
+}
+
 /// Returns the reason for refusing a deploy whose old and new version each fit into the budget, but not both together.
-pub(super) fn overlap_refusal() -> Refusal {
+fn overlap_refusal() -> Refusal {
     Refusal {
         reason: "its old and its new rules together would take too much memory on the balancer".to_owned(),
         remedy: "first deploy a release with fewer rules",

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::budget::Prices;
 use super::deleted::Deletions;
 use super::destination::{CHOOSE_PORT, Refusal};
 use super::local_ports::LocalPorts;
@@ -548,7 +549,7 @@ impl<'a> RouteBuilder<'a> {
         *self.budget_checks.entry(node).or_insert_with(|| {
             let routes: Vec<&Route> =
                 self.known.values().copied().filter(|route| route.nodes.first() == node).collect();
-            self.inputs.settings.prices().allows(&routes)
+            Prices::of(&self.inputs.settings).allows(&routes)
         })
     }
 
@@ -672,7 +673,7 @@ impl<'a> RouteBuilder<'a> {
             let is_of_node = |route: &Route| route.nodes.first() == node;
             let routes: Vec<&Route> =
                 self.routes.iter().chain(orphans.iter().copied()).filter(|route| is_of_node(route)).collect();
-            if !self.inputs.settings.prices().allows(&routes) {
+            if !Prices::of(&self.inputs.settings).allows(&routes) {
                 orphans.retain(|route| !is_of_node(route));
             }
         }

@@ -10,9 +10,10 @@ use std::sync::Arc;
 use super::claims::ReadyBackend;
 use super::{Pool, ProgramPair};
 use crate::app::PolicyName;
-use crate::backend::{Backend, Lease, Section};
+use crate::backend::{Backend, Lease};
 use crate::balance::Cookie;
 use crate::outlier::{Findings, Split, SplitRequest};
+use crate::section::Section;
 
 /// The effect of outlier detection on one pool.
 #[derive(Debug, Default, PartialEq)]

@@ -12,11 +12,13 @@
 
 use std::collections::HashSet;
 
-use super::destination::{ClusterMap, Refusal, unwrap_ipv4};
-use super::{Allow, PoolInputs};
+use super::PoolInputs;
+use super::destination::{ClusterMap, Refusal};
 use crate::app::{App, IpProtocol};
 use crate::member::Member;
 use crate::name::Port;
+use crate::network::unwrap_ipv4;
+use crate::pool_settings::Allow;
 
 const INVITE: &str = "change the application's domains, or run `scrimp invite --domain DOMAIN --renew NAME`";
 const INVITE_TO_OFFER: &str =

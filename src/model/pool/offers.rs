@@ -1,23 +1,27 @@
 //! Reads the offers of a roster: which endpoints exist, and which routes their applications claim.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
+use super::budget::Prices;
 use super::claims::{Claim, Claims, ReadyBackend, RouteKey};
-use super::destination::{self, ClusterMap, Refusal};
+use super::destination::{ClusterMap, Refusal};
 use super::endpoint::Endpoints;
 use super::limited::LimitedOffers;
 use super::paths::{Addresses, Paths, Way};
 use super::primary::Candidate;
 use super::stable_alias::StableAliases;
 use super::verdicts::{Verdict, Verdicts, unusable};
-use super::{Aliases, Allow, Endpoint, EndpointKey, ListedApp, ListedBackend, PoolInputs, Pools, Refused};
-use crate::app::{App, AppSettings, AppState, PATHS_MAX, Transport};
+use super::{Aliases, Endpoint, EndpointKey, ListedApp, ListedBackend, PoolInputs, Pools, Refused};
+use crate::app::{App, AppSettings, AppState, Transport, claimed_routes};
 use crate::backend::{Backend, BackendHealth, ConnectFailure, FULL_SHARE, HealthReason, Load};
 use crate::deploy::Takeover;
 use crate::member::{Member, MemberState, NodeId, Role, Roster};
 use crate::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
+use crate::network::unwrap_ipv4;
+use crate::pool_settings::Allow;
 use crate::share::{KeyOwner, Owner};
 
 /// The old and the new program of an application, while both run during `scrimp restart --watch`.
@@ -56,7 +60,7 @@ impl Offers {
     /// exist in the `last` pools keep their state.
     pub(super) fn read(last: &Pools, roster: &Roster, map: &ClusterMap<'_>, inputs: &PoolInputs, now: Instant) -> Self {
         let members = members(roster);
-        let verdicts = last.verdicts.next(&members, inputs.settings.prices());
+        let verdicts = last.verdicts.next(&members, Prices::of(&inputs.settings));
 
         let mut reader = OfferReader {
             allow: &inputs.settings.allow,
@@ -151,7 +155,7 @@ struct OfferReader<'a> {
     allow: &'a Allow,
     limited: LimitedOffers<'a>,
     /// Whether the proxy can hold requests until a backend is ready. nginx and HAProxy cannot: see
-    /// [`PoolSettings::can_hold`](super::PoolSettings::can_hold).
+    /// [`PoolSettings::can_hold`](crate::pool_settings::PoolSettings::can_hold).
     can_hold: bool,
     /// The number of active balancers. Each enforces its share of an application's limits.
     balancers: usize,
@@ -333,25 +337,25 @@ impl OfferReader<'_> {
     /// discovery are exempt.
     fn check_port(&self, offered: OfferedApp<'_>) -> Result<(), Refusal> {
         let OfferedApp { member, app, source, .. } = offered;
-        let ip = destination::unwrap_ipv4(member.address.ip());
+        let ip = unwrap_ipv4(member.address.ip());
         if source.is_listed() || app.is_internal() || self.allow.allows_port(ip, app.listen) {
             return Ok(());
         }
 
-        Err(self.allow.refusal(ip, &format!("port {}", app.listen)))
+        Err(allow_refusal(self.allow, ip, &format!("port {}", app.listen)))
     }
 
     /// Checks that `lb.allow` lets an application claim `host`, or any host for `None`. Applications from service
     /// discovery are exempt.
     fn check_host(&self, offered: OfferedApp<'_>, host: Option<&DomainPattern>) -> Result<(), Refusal> {
         let OfferedApp { member, app, source, .. } = offered;
-        let ip = destination::unwrap_ipv4(member.address.ip());
+        let ip = unwrap_ipv4(member.address.ip());
         if source.is_listed() || self.allow.allows(ip, app.listen, host) {
             return Ok(());
         }
 
         let host = host.map_or_else(|| "any host".to_owned(), ToString::to_string);
-        Err(self.allow.refusal(ip, &format!("{host} on port {}", app.listen)))
+        Err(allow_refusal(self.allow, ip, &format!("{host} on port {}", app.listen)))
     }
 
     /// Adds the endpoint of an application, and returns its backend. Returns `None` if the backend must get no
@@ -606,19 +610,13 @@ fn backend(offered: OfferedApp<'_>, way: &Way, load: Arc<Load>) -> Backend {
     }
 }
 
-/// Returns each host and path that an application claims. `/api` and `/api/` are the same route.
-pub(super) fn claimed_routes(app: &App) -> Vec<(Option<DomainPattern>, PathPrefix)> {
-    if app.is_internal() {
-        return Vec::new();
-    }
-
-    if !app.has_domains() {
-        return vec![(None, PathPrefix::root())];
-    }
-
-    let paths = || app.paths.iter().take(PATHS_MAX).map(PathPrefix::trimmed);
-    match app.domains.as_slice() {
-        [] => paths().map(|path| (None, path)).collect(),
-        domains => domains.iter().flat_map(|domain| paths().map(move |path| (Some(domain.clone()), path))).collect(),
+/// Describes why `lb.allow` refuses a claim by the backend at `ip`. Mentions the address only if a rule depends on
+/// networks.
+fn allow_refusal(allow: &Allow, ip: IpAddr, claim: &str) -> Refusal {
+    let has_networks = allow.rules.iter().any(|rule| !rule.networks.is_empty());
+    let backends = if has_networks { format!("a backend at {ip}") } else { "backends".to_owned() };
+    Refusal {
+        reason: format!("lb.allow does not let {backends} claim {claim}"),
+        remedy: "allow it in lb.allow of the balancer, or have the application ask for something else",
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! The path is direct only if all of this holds:
 //!
-//! - The gossip addresses of the balancer and of the backend are in `lb.direct`. [`Direct`](super::Direct) has the rule
-//!   for a missing setting.
+//! - The gossip addresses of the balancer and of the backend are in `lb.direct`.
+//!   [`Direct`](crate::pool_settings::Direct) has the rule for a missing setting.
 //! - The application is not internal.
 //! - The backend is not behind NAT, and the application listens at its address.
 //! - No probe has found that the direct connect fails while the tunnel works.

@@ -8,7 +8,8 @@
 //!    both are dropped.
 //! 4. A balancer uses the primary only after all running balancers have adopted its term, and so left the old one.
 //! 5. It then sends its [`PrimaryChoice`] to the machines. The others become *standbys*, and save that with the term. No
-//!    balancer uses a standby, even one that has missed the move. A later term ends a standby: see [`next_standby`].
+//!    balancer uses a standby, even one that has missed the move. A later term ends a standby: see
+//!    [`next_standby`](crate::standby::next_standby).
 //! 6. The primary saves its term too. A balancer that is not using its own primary, and sees a later term in another
 //!    machine's offer, has missed a move. It uses neither machine until it learns that term, or until a command. A third
 //!    machine needs `--force`, unless the machine with that term has drained.
@@ -29,12 +30,11 @@ use std::fmt;
 use std::net::IpAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use serde::{Deserialize, Serialize};
-
 use crate::app::{App, AppState, Promotion};
 use crate::backend::BackendHealth;
 use crate::member::NodeId;
 use crate::name::{AppName, NodeName};
+use crate::standby::PrimaryChoice;
 
 /// Maximum number of databases for which the state is remembered even while no node offers them.
 const DATABASES_MAX: usize = 1024;
@@ -341,51 +341,6 @@ impl Election {
     fn is_worth_keeping(&self) -> bool {
         self.term > 0 || self.vote.is_some() || self.is_contested
     }
-}
-
-/// A balancer's choice of a database's primary, as it tells one of the machines that offer the database.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct PrimaryChoice {
-    /// The number of the choice. A later one has a higher number.
-    pub term: u64,
-    /// Whether the balancer has chosen this machine.
-    pub is_primary: bool,
-}
-
-/// Decides on a machine whether its database is a standby. Returns the latest term in which another machine was the
-/// primary, or `None` if it is not a standby.
-///
-/// `standby_term` is the previous result, and `choices` are those of the balancers that the machine reaches.
-/// `is_promoting` says that `scrimp undrain NAME` runs.
-#[must_use]
-pub fn next_standby(standby_term: Option<u64>, choices: &[PrimaryChoice], is_promoting: bool) -> Option<u64> {
-    // If two balancers disagree within one term, believe the one that has chosen another machine.
-    let Some(latest) = choices.iter().max_by_key(|choice| (choice.term, !choice.is_primary)) else {
-        return standby_term;
-    };
-    if !latest.is_primary {
-        return standby_term.max(Some(latest.term));
-    }
-
-    // A choice from before the standby began comes from a balancer that has missed a move. The user can overrule that,
-    // because the terms start again at 1 when all balancers lose their state.
-    if is_promoting {
-        return None;
-    }
-    standby_term.filter(|term| *term >= latest.term)
-}
-
-/// Decides on a machine in which term it was last the primary of its database. Returns `None` for a standby.
-///
-/// `primary_term` is the previous result, and `standby_term` the result of [`next_standby`] for the same `choices`.
-#[must_use]
-pub fn next_primary_term(
-    primary_term: Option<u64>,
-    choices: &[PrimaryChoice],
-    standby_term: Option<u64>,
-) -> Option<u64> {
-    let chosen = choices.iter().filter(|choice| choice.is_primary).map(|choice| choice.term);
-    if standby_term.is_some() { None } else { chosen.chain(primary_term).max() }
 }
 
 /// One balancer's election state for all databases. `Display` writes the lines that [`Elections::read`] parses.

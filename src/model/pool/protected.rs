@@ -11,17 +11,10 @@
 //! `unprotected=TIME` or `opened=TIME`. The time is that of a hybrid logical clock, in seconds since 1970. The later
 //! state wins, and in a tie the protected one.
 
-mod change;
-
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::fmt;
-use std::num::ParseIntError;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-pub use change::opened_paths;
 
 use super::claims::{Claim, Claims, RouteKey, describe};
 use super::deleted::Deletions;
@@ -30,6 +23,7 @@ use super::known::{self, Start};
 use super::routes::by_port;
 use super::{PoolInputs, Pools, PortRoutes, Refused, Route};
 use crate::app::{App, IpProtocol, Offer, Rule, Transport};
+use crate::closed_id::ClosedId;
 use crate::document::digest_of;
 use crate::member::Roster;
 use crate::name::{AppName, DomainPattern, NodeName, Port};
@@ -45,25 +39,6 @@ const TOMBSTONE_KEPT: Duration = Duration::from_hours(30 * 24);
 /// How many seconds a learned time may be ahead of the clock. Without a limit, a compromised balancer could send the
 /// highest time, which no later change could exceed.
 const AHEAD_MAX: u64 = 1 << 32;
-
-/// Identifies the closed routes of one site for `scrimp open`: 16 hexadecimal digits. A backend chooses the names of its
-/// routes, so these are not safe to paste into a shell.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ClosedId(u64);
-
-impl fmt::Display for ClosedId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
-    }
-}
-
-impl FromStr for ClosedId {
-    type Err = ParseIntError;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        u64::from_str_radix(text, 16).map(Self)
-    }
-}
 
 /// Whether a route is protected. Of two states with the same time, the later variant wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

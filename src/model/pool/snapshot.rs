@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AutoHttps, Ejection, LocalApp, Pool, PoolSettings, Pools, Route, routes};
+use super::{AutoHttps, Ejection, LocalApp, Pool, Pools, Route, routes};
 use crate::app::{AppSettings, IpProtocol, RuleTable, Transport};
 use crate::backend::Backend;
 use crate::balance::Balancer;
 use crate::name::{AppName, DomainPattern, PathPrefix, Port};
+use crate::pool_settings::PoolSettings;
 use crate::ready_path::Identity;
 use crate::share::Owner;
 

@@ -175,7 +175,7 @@ mod tests {
 
         let mut inputs = PoolInputs { tunnels: Arc::new([pass.digest()].into()), ..PoolInputs::default() };
         inputs.settings.can_hold = false;
-        inputs.settings.direct = crate::pool::Direct::Networks(Vec::new());
+        inputs.settings.direct = crate::pool_settings::Direct::Networks(Vec::new());
 
         roster.members[1].pass = Some(pass);
         roster.members[1].offer = Some(Arc::new(Offer::new(apps.to_vec())));

@@ -256,7 +256,8 @@ mod tests {
     use scrimp_model::member::Reach;
     use scrimp_model::name::Port;
     use scrimp_model::pass::Credentials;
-    use scrimp_model::pool::{PoolSettings, SecureHosts};
+    use scrimp_model::pool::SecureHosts;
+    use scrimp_model::pool_settings::PoolSettings;
     use scrimp_model::ready_path::Identity;
     use scrimp_replication::removals::Trust;
     use scrimp_replication::routes::KnownRoutes;

@@ -4,7 +4,7 @@
 //! through the new process's alias, and a backend on the direct path has none.
 
 use scrimp_model::app::PRIVATE_NETWORKS;
-use scrimp_model::pool::Direct;
+use scrimp_model::pool_settings::Direct;
 
 /// Returns the announcement, such as `direct=10.0.0.0/8,fc00::/7` or `direct=unset`.
 pub(super) fn write(direct: &Direct) -> String {

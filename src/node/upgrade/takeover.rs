@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
-use scrimp_model::pool::{Direct, Pools};
+use scrimp_model::pool::Pools;
+use scrimp_model::pool_settings::Direct;
 use scrimp_model::version::VERSION;
 use scrimp_offer::feedback::{COUNT_INTERVAL, OpenInOldProcesses};
 use scrimp_report::log;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use scrimp_model::app::{App, AppState, Promotion};
 use scrimp_model::name::{AppName, NodeName};
-use scrimp_model::pool::{PrimaryChoice, next_primary_term, next_standby};
+use scrimp_model::standby::{PrimaryChoice, next_primary_term, next_standby};
 use scrimp_report::OfferProblem;
 use scrimp_sys::state_file::{StateFile, Stored};
 use scrimp_sys::watch::Watched;

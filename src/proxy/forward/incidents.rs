@@ -2,7 +2,8 @@
 
 use std::borrow::Cow;
 
-use scrimp_model::backend::{Backend, IncidentKind, QUICK, Section};
+use scrimp_model::backend::{Backend, IncidentKind, QUICK};
+use scrimp_model::section::Section;
 use scrimp_model::smoke::Page;
 use tokio::time::Instant;
 

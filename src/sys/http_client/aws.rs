@@ -14,7 +14,7 @@ use aws_smithy_types::body::SdkBody;
 use bytes::Bytes;
 use http::header::HOST;
 use http::{HeaderValue, Request};
-use scrimp_model::pool::forbidden;
+use scrimp_model::network::forbidden;
 
 use super::{Client, ExchangeError, Route, url_of};
 use crate::tls_client::Trust;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use foca::Codec as _;
 use scrimp_model::app::{App, AppState, Protocol, RawField};
-use scrimp_model::backend::Section;
 use scrimp_model::deploy::{
     CheckState, Deploy, DeployOutcome, Deploys, FaultCounts, OnlyCheck, Takeover, TakeoverTraffic, TrafficReport,
 };
@@ -13,9 +12,10 @@ use scrimp_model::document::{Topic, digest_of};
 use scrimp_model::invitation::Permissions;
 use scrimp_model::member::{NodeId, Role};
 use scrimp_model::pass::Pass;
-use scrimp_model::pool::PrimaryChoice;
 use scrimp_model::rollout::{PlainHost, Query, Question, RemoteRoute, Surroundings, WorkingPage};
+use scrimp_model::section::Section;
 use scrimp_model::shared_settings::{SharedSetting, SharedValue};
+use scrimp_model::standby::PrimaryChoice;
 use scrimp_model::testing::{Growth, backend, check_format, check_text, vector, vector_bytes, with_unknown_variants};
 use scrimp_model::worker::Worker;
 use scrimp_model::{Failure, wire};

@@ -16,8 +16,8 @@ use stateright::{Checker as _, HasDiscoveries, Model, Path, Property};
 use self::audit::Outcome;
 use self::cluster::{Action, Cluster};
 use self::rules::Rules;
-use super::{PrimaryChoice, next_standby};
 use crate::app::Promotion;
+use crate::standby::{PrimaryChoice, next_standby};
 use crate::testing::short_or_full;
 
 const ONE_MACHINE: &str = "two machines never get connections at once";

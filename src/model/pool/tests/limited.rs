@@ -1,6 +1,7 @@
 //! Attacks on other sites by a backend whose pass is limited to certain domains.
 
 use super::*;
+use crate::pool_settings::AllowRule;
 
 /// Creates the attacker: a backend that was invited only for `evil.com`.
 fn thief(apps: &[App]) -> Node {

@@ -2,8 +2,9 @@
 //! simulation in `scrimp-judge`.
 
 use super::*;
-use crate::backend::Section;
+use crate::app::PolicyName;
 use crate::outlier::{Outlier, Severity, Split};
+use crate::section::Section;
 
 fn nodes(count: u8) -> Vec<Node> {
     (1..=count).map(|id| node(id, &[app("a", &[], "/")])).collect()

@@ -4,6 +4,7 @@
 use std::assert_matches;
 
 use super::*;
+use crate::pool_settings::Direct;
 use crate::tunnel::{LocalAddress, is_alias};
 
 fn web() -> App {

@@ -1,7 +1,7 @@
 //! Tests that a protected route stays closed until the user opens it.
 
 use super::*;
-use crate::app::{Clients, Rule};
+use crate::app::Clients;
 use crate::testing::{Growth, check_text};
 
 const DAY: Duration = Duration::from_hours(24);
@@ -154,22 +154,6 @@ fn balancers_agree_on_the_last_change_of_a_protection() {
     second.update(&[web(), node(2, &[admin()])], PoolInputs::default());
     first.learn(&second.text(), &[web()]);
     assert_eq!(first.admin(), "admin");
-}
-
-#[test]
-fn opened_paths_are_those_that_lose_their_protection() {
-    let plain = app("web", &["shop.example"], "/");
-    let mut with_rule = plain.clone();
-    let mut rule = Rule::new("/admin".parse().unwrap());
-    rule.clients = Some(Clients::internal());
-    with_rule.settings_mut().rules.push(rule);
-
-    let opened = |old: &App, new: &[&App]| Vec::from_iter(opened_paths(&[old], new)).join(" ");
-    assert_eq!(opened(&admin(), &[&plain]), "shop.example/admin");
-    assert_eq!(opened(&with_rule, &[&plain]), "shop.example/admin");
-    assert_eq!(opened(&admin(), &[&with_rule]), "");
-    assert_eq!(opened(&with_rule, &[&plain, &admin()]), "");
-    assert_eq!(opened(&plain, &[]), "");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! or for a conflict with a local port.
 
 use super::*;
+use crate::pool_settings::{Allow, AllowRule};
 
 #[test]
 fn claims_outside_of_lb_allow_are_refused() {

@@ -3,6 +3,7 @@
 use std::assert_matches;
 
 use super::*;
+use crate::app::PolicyName;
 use crate::path::RequestPath;
 
 #[test]

@@ -22,7 +22,7 @@ use scrimp_generate::dry_run::{DryRun, Proposal};
 use scrimp_model::Failure;
 use scrimp_model::app::{App, AppState, Offer};
 use scrimp_model::member::{Member, NodeId, Roster};
-use scrimp_model::pool::{PoolInputs, Pools, Refused, Route};
+use scrimp_model::pool::{PoolInputs, Pools, Refused, Route, check_overlap};
 use scrimp_model::rollout::{Query, Question};
 use scrimp_offer::feedback::missing_login_servers;
 use scrimp_proxy::PortProbe;
@@ -282,7 +282,7 @@ impl Preview {
 
         let offered = roster.members[at].offer.iter().flat_map(|offer| &offer.apps);
         let offered: Vec<&App> = offered.map(|(app, _)| app).collect();
-        if let Err(refused) = self.inputs.settings.check_overlap(self.node, &offered, &self.apps) {
+        if let Err(refused) = check_overlap(&self.inputs.settings, self.node, &offered, &self.apps) {
             return Err(OfferProblem::Refused(refused.app, Failure::new(refused.reason, refused.remedy).into()));
         }
 

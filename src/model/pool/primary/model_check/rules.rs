@@ -13,7 +13,8 @@ use crate::app::AppState;
 use crate::backend::BackendHealth;
 use crate::member::NodeId;
 use crate::name::NodeName;
-use crate::pool::primary::{Candidate, Elections, PrimaryChoice, Votes, next_primary_term, tests};
+use crate::pool::primary::{Candidate, Elections, Votes, tests};
+use crate::standby::{PrimaryChoice, next_primary_term};
 
 /// The number of an [`Elections`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]

@@ -4,7 +4,6 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::destination::Refusal;
 use crate::name::{DomainPattern, Port};
 
 /// The allowlist of listen ports and domains that backends may claim for their applications on this balancer.
@@ -36,32 +35,24 @@ impl Default for Allow {
 
 impl Allow {
     /// Whether the backend at `ip` may claim a listen port, for at least some domains.
-    pub(super) fn allows_port(&self, ip: IpAddr, listen: Port) -> bool {
+    #[must_use]
+    pub fn allows_port(&self, ip: IpAddr, listen: Port) -> bool {
         self.rules.iter().any(|rule| rule.covers_backend(ip) && rule.covers_port(listen))
     }
 
     /// Whether the backend at `ip` may claim a domain at a listen port. `None` stands for any host.
-    pub(super) fn allows(&self, ip: IpAddr, listen: Port, domain: Option<&DomainPattern>) -> bool {
+    #[must_use]
+    pub fn allows(&self, ip: IpAddr, listen: Port, domain: Option<&DomainPattern>) -> bool {
         let covers =
             |rule: &AllowRule| rule.covers_backend(ip) && rule.covers_port(listen) && rule.covers_domain(domain);
         self.rules.iter().any(covers)
     }
 
     /// Whether a rule lets the backend at `ip` claim `domain`, and lists the port `listen` explicitly.
-    pub(super) fn lists_port(&self, ip: IpAddr, listen: Port, domain: &DomainPattern) -> bool {
+    #[must_use]
+    pub fn lists_port(&self, ip: IpAddr, listen: Port, domain: &DomainPattern) -> bool {
         let mut listing = self.rules.iter().filter(|rule| rule.ports.contains(&listen));
         listing.any(|rule| rule.covers_backend(ip) && rule.covers_domain(Some(domain)))
-    }
-
-    /// Describes the refusal of a claim by the backend at `ip`. Mentions the address only if a rule depends on
-    /// networks.
-    pub(super) fn refusal(&self, ip: IpAddr, claim: &str) -> Refusal {
-        let has_networks = self.rules.iter().any(|rule| !rule.networks.is_empty());
-        let backends = if has_networks { format!("a backend at {ip}") } else { "backends".to_owned() };
-        Refusal {
-            reason: format!("lb.allow does not let {backends} claim {claim}"),
-            remedy: "allow it in lb.allow of the balancer, or have the application ask for something else",
-        }
     }
 }
 

@@ -24,7 +24,8 @@ pub enum Direct {
 impl Direct {
     /// Whether this setting accepts clear text to `ip`. Without the setting, it accepts private networks. That matters
     /// only for traffic that cannot take the tunnel: see [`Direct::prefers_tunnel`].
-    pub(super) fn tolerates(&self, ip: IpAddr) -> bool {
+    #[must_use]
+    pub fn tolerates(&self, ip: IpAddr) -> bool {
         let networks = match self {
             Self::Unset => &PRIVATE_NETWORKS[..],
             Self::Networks(networks) => networks,
@@ -35,7 +36,8 @@ impl Direct {
     /// Whether `member` gets its requests through the tunnel, even in a network that this setting tolerates.
     ///
     /// A backend of an earlier version stays direct. Its programs could see each visitor as 127.0.0.1, and trust it.
-    pub(super) fn prefers_tunnel(&self, member: &Member) -> bool {
+    #[must_use]
+    pub fn prefers_tunnel(&self, member: &Member) -> bool {
         let is_current = member.version.as_ref().is_some_and(|own| !version::is_before(own, KEEPS_REMOTE_SOURCE));
         *self == Self::Unset && is_current
     }

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::app::{App, Rule, Transport};
+use crate::app::{App, Rule, Transport, claimed_routes};
 use crate::name::{DomainPattern, PathPrefix};
-use crate::pool::offers::claimed_routes;
 
 /// Returns the hosts and paths, such as `example.com/admin`, that the `old` applications protect and the `new` ones do
 /// not. Rules with conditions, such as `methods`, count as if they applied to their whole path.
@@ -58,4 +57,43 @@ fn specificity(app: &App, host: Option<&DomainPattern>, path: &PathPrefix) -> Op
 
     let of_path = app.paths.iter().filter(|own| own.covers(path.as_str())).map(|own| own.segments().count()).max()?;
     Some((of_host, of_path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::app::{Clients, Protocol};
+    use crate::name::HTTP_PORT;
+
+    fn app(name: &str, path: &str) -> App {
+        let mut app = App {
+            domains: vec!["shop.example".parse().unwrap()],
+            paths: vec![path.parse().unwrap()],
+            ..App::new(name.parse().unwrap(), Protocol::Http, "8080".parse().unwrap(), HTTP_PORT)
+        };
+        app.normalize();
+        app
+    }
+
+    fn admin() -> App {
+        let mut app = app("admin", "/admin");
+        app.settings_mut().root.clients = Some(Clients::internal());
+        app
+    }
+
+    #[test]
+    fn opened_paths_are_those_that_lose_their_protection() {
+        let plain = app("web", "/");
+        let mut with_rule = plain.clone();
+        let mut rule = Rule::new("/admin".parse().unwrap());
+        rule.clients = Some(Clients::internal());
+        with_rule.settings_mut().rules.push(rule);
+
+        let opened = |old: &App, new: &[&App]| Vec::from_iter(opened_paths(&[old], new)).join(" ");
+        assert_eq!(opened(&admin(), &[&plain]), "shop.example/admin");
+        assert_eq!(opened(&with_rule, &[&plain]), "shop.example/admin");
+        assert_eq!(opened(&admin(), &[&with_rule]), "");
+        assert_eq!(opened(&with_rule, &[&plain, &admin()]), "");
+        assert_eq!(opened(&plain, &[]), "");
+    }
 }
