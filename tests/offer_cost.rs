@@ -17,7 +17,7 @@ use scrimp_model::app::{
 use scrimp_model::member::{Member, NodeId, Roster};
 use scrimp_model::name::{PathPrefix, Port};
 use scrimp_model::pass::{Credentials, Origin, Pass};
-use scrimp_model::pool::{PoolInputs, Pools};
+use scrimp_pools::pool::{PoolInputs, Pools};
 use support::nginx::{at_path, balancer, member, web};
 use support::{promise, short_or_full};
 

@@ -8,7 +8,7 @@
 
 use scrimp_model::app::{IpProtocol, Transport};
 use scrimp_model::name::HTTPS_PORT;
-use scrimp_model::pool::{Pools, Route};
+use scrimp_pools::pool::{Pools, Route};
 use scrimp_report::CertificateReport;
 
 use crate::reason::Reason;

@@ -69,7 +69,7 @@ use scrimp_model::document::{DocumentDigest, Documents};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::Roster;
 use scrimp_model::name::{ClusterName, DomainPattern};
-use scrimp_model::pool::Pools;
+use scrimp_pools::pool::Pools;
 use scrimp_provider::dns::DnsSettings;
 use scrimp_report::problem::{Alerting, Kind};
 use scrimp_report::{CertificateReport, HttpsCounters};

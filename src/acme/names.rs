@@ -9,8 +9,8 @@ use std::net::IpAddr;
 use scrimp_model::app::Transport;
 use scrimp_model::certificate::{CertificateName, covers};
 use scrimp_model::name::{DomainPattern, Hostname};
-use scrimp_model::pool::{Pools, Route};
 use scrimp_model::share::Owner;
+use scrimp_pools::pool::{Pools, Route};
 use scrimp_report::{CertificateReport, CertificateState};
 use scrimp_sys::local_address::is_public as is_on_internet;
 
@@ -170,8 +170,8 @@ mod tests {
     use scrimp_model::member::{Member, NodeId, Reach, Role, Roster};
     use scrimp_model::name::Port;
     use scrimp_model::pass::{IssuedName, Origin, Pass};
-    use scrimp_model::pool::PoolInputs;
     use scrimp_model::pool_settings::{Allow, AllowRule, PoolSettings};
+    use scrimp_pools::pool::PoolInputs;
 
     use super::*;
 

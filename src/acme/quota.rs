@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::{Duration, Instant};
 
-use scrimp_model::backend::Backend;
 use scrimp_model::certificate::CertificateName;
+use scrimp_pools::backend::Backend;
 
 /// Maximum number of orders within [`PERIOD`], by all balancers. Let's Encrypt allows 300. The rest is a margin for
 /// balancers that order at the same time.

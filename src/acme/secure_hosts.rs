@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use scrimp_model::certificate::{CertificateName, Managed};
-use scrimp_model::pool::SecureHosts;
+use scrimp_pools::pool::SecureHosts;
 use scrimp_report::CertificateReport;
 use scrimp_report::events::EventLog;
 use scrimp_sys::time::Time;

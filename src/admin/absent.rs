@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use scrimp_model::member::{Member, MemberState, Role, Roster};
 use scrimp_model::name::{AppName, NodeName};
-use scrimp_model::pool::{Pools, Route, WorkerFate};
+use scrimp_pools::pool::{Pools, Route, WorkerFate};
 
 use super::NodeInfo;
 

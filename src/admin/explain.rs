@@ -14,8 +14,8 @@ use scrimp_model::certificate;
 use scrimp_model::member::{Member, Roster};
 use scrimp_model::name::{DomainPattern, HTTP_PORT, HTTPS_PORT, Hostname, Port};
 use scrimp_model::path::{RequestPath, merge_first_slashes};
-use scrimp_model::pool::{AutoHttps, Pool, Pools, PortRoutes, Refused, Route, TcpRoutes};
 use scrimp_model::redact;
+use scrimp_pools::pool::{AutoHttps, Pool, Pools, PortRoutes, Refused, Route, TcpRoutes};
 use scrimp_report::{CertificateReport, CertificateState, ListenReport};
 use scrimp_sys::watch::Watched as _;
 
@@ -419,7 +419,7 @@ mod tests {
 
     use scrimp_model::app::{App, AppState, Offer, Protocol};
     use scrimp_model::member::{NodeId, Role};
-    use scrimp_model::pool::PoolInputs;
+    use scrimp_pools::pool::PoolInputs;
 
     use super::*;
 

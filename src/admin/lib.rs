@@ -43,7 +43,7 @@ pub use routes::{VERSION_HEADER, is_ip_or_localhost};
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Role, Roster};
 use scrimp_model::name::{DomainPattern, NodeName};
-use scrimp_model::pool::Pools;
+use scrimp_pools::pool::Pools;
 use scrimp_report::balancers::Balancers;
 use scrimp_report::failover::{FailoverCounters, FailoverReport};
 use scrimp_report::problem::{Alerting, Board, Kind};

@@ -18,12 +18,12 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use scrimp_model::app::AppState;
-use scrimp_model::backend::{BOUNDS_MICROS, ResponseCounts};
 use scrimp_model::member::{MemberState, Reach, Role};
 use scrimp_model::name::AppName;
-use scrimp_model::pool::Pools;
 use scrimp_model::share::{KeyOwner, keep_fairly};
 use scrimp_model::tunnel::is_internal;
+use scrimp_pools::backend::{BOUNDS_MICROS, ResponseCounts};
+use scrimp_pools::pool::Pools;
 use scrimp_report::{
     CacheResult, CertificateReport, CertificateState, Counter, GenerateCounters, GossipCounters, ProxyCounters,
     RuleStep, SeedCounters, log,

@@ -1,12 +1,12 @@
-//! Shows the findings of outlier detection ([`scrimp_model::outlier`]) as problems, and as the state of a backend.
+//! Shows the findings of outlier detection ([`scrimp_pools::outlier`]) as problems, and as the state of a backend.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use scrimp_model::alert::Awaited;
 use scrimp_model::name::AppName;
-use scrimp_model::outlier::{Outlier, Severity};
-use scrimp_model::pool::Pools;
+use scrimp_pools::outlier::{Outlier, Severity};
+use scrimp_pools::pool::Pools;
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 
 use crate::problems::sites::Site;

@@ -22,12 +22,12 @@ use scrimp_judge::DEADLINE;
 use scrimp_model::Failure;
 use scrimp_model::alert::{Awaited, Harm};
 use scrimp_model::app::{AppState, Transport};
-use scrimp_model::backend::{BackendHealth, ConnectFailure};
 use scrimp_model::certificate::covers;
 use scrimp_model::member::{NodeId, Role, Roster};
 use scrimp_model::name::{DomainPattern, HTTP_PORT, NodeName, Port};
-use scrimp_model::outlier::Severity;
-use scrimp_model::pool::{AutoHttps, Endpoint, EndpointKey, Pools, Refused, Route, Unreachable};
+use scrimp_pools::backend::{BackendHealth, ConnectFailure};
+use scrimp_pools::outlier::Severity;
+use scrimp_pools::pool::{AutoHttps, Endpoint, EndpointKey, Pools, Refused, Route, Unreachable};
 use scrimp_report::problem::{Alerting, Board, Impact, Kind, Problem, Summary};
 use scrimp_report::{
     CertificateReport, CertificateState, GenerateReport, JoinReport, ListReport, ListenReport, LocalAppReport,
@@ -355,7 +355,7 @@ fn set_refused(board: &Board, roster: &Roster, pools: &Pools) {
     let key = show::key_owners(roster);
     let problem = |Refused { node, app, reason, remedy }: &Refused| {
         let subject = format!("{app} of {}", name(*node));
-        let needs_upgrade = *remedy == scrimp_model::pool::UPGRADE_HINT;
+        let needs_upgrade = *remedy == scrimp_pools::pool::UPGRADE_HINT;
         let reason = if needs_upgrade { format!("{reason}{}", versions_suffix(roster, *node)) } else { reason.clone() };
 
         let machine = roster.members.iter().find(|member| member.id == *node).and_then(|member| member.name.clone());
@@ -645,7 +645,7 @@ fn duplicate_names(roster: &Roster) -> Vec<Problem> {
 mod tests {
     use scrimp_model::app::{App, Protocol};
     use scrimp_model::member::Reach;
-    use scrimp_model::pool::PoolInputs;
+    use scrimp_pools::pool::PoolInputs;
     use scrimp_report::ContactReport;
 
     use super::*;

@@ -9,10 +9,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use scrimp_model::backend::{Load, ResponseCounts};
 use scrimp_model::name::AppName;
-use scrimp_model::pool::Pools;
 use scrimp_model::share::AppTable;
+use scrimp_pools::backend::{Load, ResponseCounts};
+use scrimp_pools::pool::Pools;
 
 /// Maximum number of applications that get their own label in the Prometheus metrics. Further applications share the
 /// label [`OTHER`].
@@ -115,8 +115,8 @@ impl RequestTotals {
 mod tests {
     use std::time::Instant;
 
-    use scrimp_model::pool::Endpoint;
     use scrimp_model::share::KeyOwner;
+    use scrimp_pools::pool::Endpoint;
 
     use super::*;
 

@@ -5,10 +5,10 @@ use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use scrimp_model::backend::{BackendHealth, FULL_SHARE, HealthReason};
 use scrimp_model::member::NodeId;
 use scrimp_model::name::AppName;
-use scrimp_model::pool::{Pool, Pools, Unreachable};
+use scrimp_pools::backend::{BackendHealth, FULL_SHARE, HealthReason};
+use scrimp_pools::pool::{Pool, Pools, Unreachable};
 
 /// How a balancer uses a backend.
 #[derive(Debug, Clone, Copy, Default)]

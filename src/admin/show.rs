@@ -7,15 +7,15 @@ use std::sync::atomic::Ordering;
 use std::time::{Instant, SystemTime};
 
 use scrimp_model::app::{App, AppState, Clients, Protocol, Transport};
-use scrimp_model::backend::{BackendHealth, HealthReason, Load};
 use scrimp_model::invitation::Permissions;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
-use scrimp_model::outlier::Severity;
 use scrimp_model::pass::Origin;
-use scrimp_model::pool::{AutoHttps, Endpoint, Path, Pool, Pools, Refused, Route, Unreachable};
 use scrimp_model::share::{KeyOwner, keep_fairly};
 use scrimp_model::tunnel::{INTERNAL_LISTEN, LocalAddress};
+use scrimp_pools::backend::{BackendHealth, HealthReason, Load};
+use scrimp_pools::outlier::Severity;
+use scrimp_pools::pool::{AutoHttps, Endpoint, Path, Pool, Pools, Refused, Route, Unreachable};
 use scrimp_report::{
     AppCounters, Availability, CertificateReport, ConfigReport, GenerateReport, JoinReport, KeyReport, LocalAppReport,
     UseReport,

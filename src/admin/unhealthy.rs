@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use scrimp_model::app::AppState;
-use scrimp_model::pool::Endpoint;
+use scrimp_pools::pool::Endpoint;
 use scrimp_report::LocalAppReport;
 
 /// The state that the admin API shows for an unhealthy application.

@@ -7,7 +7,7 @@ mod settings;
 
 use scrimp_model::app::Clients;
 use scrimp_model::certificate::ManagedSummary;
-use scrimp_model::pool::Snapshot;
+use scrimp_pools::pool::Snapshot;
 use scrimp_report::events::EventsView;
 use scrimp_report::failed_requests::FailedRequest;
 use scrimp_report::failover::FailoverReport;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 use scrimp_model::alert::{Alert, AlertState, Awaited, Ledger};
 use scrimp_model::member::{NodeId, Roster};
 use scrimp_model::name::{ClusterName, NodeName};
-use scrimp_model::pool::Pools;
+use scrimp_pools::pool::Pools;
 use scrimp_report::CertificateReport;
 use scrimp_report::balancers::{Balancers, OtherBalancer};
 use scrimp_report::problem::{self, Alerting, Kind, Problem};

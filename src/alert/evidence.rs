@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use scrimp_model::alert::{Alert, AlertState, Awaited, PageName, Subject};
-use scrimp_model::backend::{AwaitedSections, Backend, GoodPaths, PathHash};
 use scrimp_model::member::Roster;
 use scrimp_model::name::{AppName, NodeName};
-use scrimp_model::pool::{Endpoint, Pools, Route, WorkerFate};
+use scrimp_pools::backend::{AwaitedSections, Backend, GoodPaths, PathHash};
+use scrimp_pools::pool::{Endpoint, Pools, Route, WorkerFate};
 use scrimp_report::{CertificateReport, CertificateState};
 
 /// Maximum age of a response that counts for [`Awaited::Response`]. The problem that such an alert is about needs a minute

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use scrimp_model::app::{AppKey, Transport};
 use scrimp_model::name::Weight;
-use scrimp_model::pool::Route;
 use scrimp_model::timeouts::Timeouts;
+use scrimp_pools::pool::Route;
 
 use crate::rules;
 

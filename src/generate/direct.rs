@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use scrimp_model::pass::Pass;
-use scrimp_model::pool::Pools;
+use scrimp_pools::pool::Pools;
 use scrimp_report::{DirectBackends, GenerateReport};
 use tokio::sync::watch;
 

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use scrimp_model::Failure;
 use scrimp_model::name::AppName;
-use scrimp_model::pool::{AutoHttps, Pools, Route};
+use scrimp_pools::pool::{AutoHttps, Pools, Route};
 use scrimp_report::{OfferProblem, UnservedRoute, Verdict};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, oneshot};

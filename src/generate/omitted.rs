@@ -6,8 +6,8 @@ use std::net::Ipv4Addr;
 use scrimp_model::Failure;
 use scrimp_model::app::{App, AppKey, PolicyName, Protocol, Transport};
 use scrimp_model::name::{AppName, Weight};
-use scrimp_model::pool::{Pools, Route};
 use scrimp_model::tunnel::is_alias;
+use scrimp_pools::pool::{Pools, Route};
 
 use super::TemplateSource;
 use super::declaration::{COOKIE, Declaration, READY_PATH, WEIGHT};

@@ -1,7 +1,7 @@
 //! Leaves out the sites of the largest backends while a file would be too large, so that it is still written for the
 //! others.
 //!
-//! `scrimp_model::pool` already limits the size of each backend's offer, but that does not bound the file. Offers add
+//! `scrimp_pools::pool` already limits the size of each backend's offer, but that does not bound the file. Offers add
 //! up, each certificate needs another server block, and an application for any host is repeated in every server block.
 //! This module does no I/O.
 
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use scrimp_model::Failure;
 use scrimp_model::name::NodeName;
-use scrimp_model::pool::Route;
+use scrimp_pools::pool::Route;
 
 use crate::rules::RuleModel;
 use crate::template::RENDERED_BYTES_MAX;

@@ -10,12 +10,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use scrimp_model::app::{AppLimits, AppSettings, PolicyName, Protocol, ProxyProtocol, RuleTable, Transport};
-use scrimp_model::backend::Backend;
-use scrimp_model::balance;
-use scrimp_model::balance::{Cookie, gcd};
 use scrimp_model::name::{DomainPattern, Hostname, NodeName, PathPrefix};
 use scrimp_model::network::plain;
-use scrimp_model::pool::{Pool, Pools, Route};
+use scrimp_pools::backend::Backend;
+use scrimp_pools::balance;
+use scrimp_pools::balance::{Cookie, gcd};
+use scrimp_pools::pool::{Pool, Pools, Route};
 use serde::Serialize;
 
 use crate::rules::{self, RuleModel, Shared};

@@ -13,9 +13,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use scrimp_model::key::derive;
-use scrimp_model::pool::Pools;
 use scrimp_model::ready_path::{Identity, PATH};
 use scrimp_model::tunnel::alias_port;
+use scrimp_pools::pool::Pools;
 use scrimp_report::balancers::BalancerState;
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_sys::inherited::{self, PassedSocket};

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use scrimp_model::Failure;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::name::{HTTPS_PORT, NodeName, Port};
-use scrimp_model::pool::{AutoHttps, Pools, Route};
+use scrimp_pools::pool::{AutoHttps, Pools, Route};
 
 /// Maximum number of configuration checks in one binary search for the backends that make nginx or HAProxy reject the
 /// configuration. Each check can take 10 s. This is enough to find one backend among 128.

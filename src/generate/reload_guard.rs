@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use scrimp_model::pool::Pools;
+use scrimp_pools::pool::Pools;
 use scrimp_sys::procfs;
 
 use crate::managed::AcmeCertificates;

@@ -14,7 +14,7 @@ use std::path::Path;
 use scrimp_model::app::{
     Clients, FixedHeader, PasswordHash, PathValues, Period, Place, RateLimit, RuleRedirect, RuleTable, Users,
 };
-use scrimp_model::pool::Pool;
+use scrimp_pools::pool::Pool;
 use serde::{Serialize, Serializer};
 
 use crate::paths;

@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use scrimp_model::app::{App, AppState, Offer};
 use scrimp_model::member::{Member, NodeId, Role, Roster};
-use scrimp_model::pool::{PoolInputs, Pools};
 use scrimp_model::pool_settings::{Allow, AllowRule, PoolSettings};
+use scrimp_pools::pool::{PoolInputs, Pools};
 
 /// The address of the made-up backend, from the range for documentation (RFC 5737).
 const BACKEND: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);

@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use scrimp_model::app::{IpProtocol, Transport};
 use scrimp_model::certificate::BackendTls;
 use scrimp_model::name::{DomainPattern, PathPrefix};
-use scrimp_model::pool::{Pools, Route};
 use scrimp_model::ready_path;
+use scrimp_pools::pool::{Pools, Route};
 use secure::Secure;
 use serde::Serialize;
 

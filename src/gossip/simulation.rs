@@ -36,7 +36,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use scrimp_model::app::Offer;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::member::{MemberState, NodeId, Role};
-use scrimp_model::pool::Pools;
+use scrimp_pools::pool::Pools;
 
 use self::baseline::Plain;
 use self::envelope::Envelope;

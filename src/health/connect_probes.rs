@@ -35,10 +35,10 @@ use std::time::{Duration, Instant};
 
 use probe::{Reaction, TestRequest, TestResult};
 use scrimp_model::app::{AppState, Protocol, ProxyProtocol, Transport};
-use scrimp_model::backend::{BackendHealth, CONNECT_PROBE_TIMEOUT, ConnectFailure, HealthReason, Load};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::member::NodeId;
-use scrimp_model::pool::{ConnectFailures, Endpoint, EndpointKey, Pools};
+use scrimp_pools::backend::{BackendHealth, CONNECT_PROBE_TIMEOUT, ConnectFailure, HealthReason, Load};
+use scrimp_pools::pool::{ConnectFailures, Endpoint, EndpointKey, Pools};
 use scrimp_sys::sock_diag::{KernelSockets, Traffic};
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use scrimp_tunnel::Tunnels;
@@ -437,7 +437,7 @@ mod tests {
     use scrimp_model::member::{Member, Reach, Roster};
     use scrimp_model::name::Port;
 
-    use scrimp_model::pool::PoolInputs;
+    use scrimp_pools::pool::PoolInputs;
 
     use super::*;
 

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use scrimp_model::Failure;
 use scrimp_model::app::Protocol;
-use scrimp_model::backend::ConnectFailure;
 use scrimp_model::tunnel::{LocalAddress, Location};
+use scrimp_pools::backend::ConnectFailure;
 use scrimp_sys::local_address::{is_local, source_for};
 use scrimp_sys::procfs::{self, Socket};
 use scrimp_sys::{descriptors, peer, sock_diag};

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use scrimp_model::app::{AppSettings, AppState, Protocol};
-use scrimp_model::backend::{BackendHealth, CONNECT_PROBE_TIMEOUT};
-use scrimp_model::pool::{Endpoint, EndpointKey, Path, Pools};
+use scrimp_pools::backend::{BackendHealth, CONNECT_PROBE_TIMEOUT};
+use scrimp_pools::pool::{Endpoint, EndpointKey, Path, Pools};
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use tokio::sync::watch;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use scrimp_judge::{INTERVAL, Judge, PageRequest, WatchReports};
-use scrimp_model::outlier::Findings;
-use scrimp_model::pool::{Endpoint, Pools};
 use scrimp_model::smoke::{PageResult, Scheme};
+use scrimp_pools::outlier::Findings;
+use scrimp_pools::pool::{Endpoint, Pools};
 use scrimp_report::balancers::Balancers;
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use scrimp_tunnel::Tunnels;

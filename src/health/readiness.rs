@@ -24,12 +24,12 @@ use failover::FailoverCheck;
 pub use failover::FailoverFacts;
 use scrimp_model::Failure;
 use scrimp_model::app::{AppState, IpProtocol, Transport};
-use scrimp_model::backend::{BackendHealth, HealthReason};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::{CertificateName, Managed, covers};
 use scrimp_model::document::digest_of;
 use scrimp_model::name::{DomainPattern, HTTP_PORT, HTTPS_PORT, NodeName};
-use scrimp_model::pool::{Endpoint, Pool, Pools, Route};
+use scrimp_pools::backend::{BackendHealth, HealthReason};
+use scrimp_pools::pool::{Endpoint, Pool, Pools, Route};
 use scrimp_report::balancers::{BalancerState, OtherBalancer, Readiness};
 use scrimp_report::{CertificateReport, GenerateReport, ListenReport};
 
@@ -468,7 +468,7 @@ pub(crate) mod tests {
     use scrimp_model::app::Protocol;
     use scrimp_model::member::{MemberState, NodeId, Reach, Roster};
     use scrimp_model::name::Port;
-    use scrimp_model::pool::{ListedApp, ListedBackend, PoolInputs};
+    use scrimp_pools::pool::{ListedApp, ListedBackend, PoolInputs};
 
     use super::*;
 

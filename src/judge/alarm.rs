@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use scrimp_model::alert::PageName;
-use scrimp_model::backend::{AppLoad, ClientBucket, Incident, IncidentKind, PathHash};
 use scrimp_model::name::{AppName, NodeName};
-use scrimp_model::outlier::Symptom;
-use scrimp_model::pool::Endpoint;
 use scrimp_model::section::SECTIONS_MAX;
+use scrimp_pools::backend::{AppLoad, ClientBucket, Incident, IncidentKind, PathHash};
+use scrimp_pools::outlier::Symptom;
+use scrimp_pools::pool::Endpoint;
 
 use crate::rules::{ALARM_CLIENTS, ALARM_FAILURES, ALARM_TIME_MAX, CALM, DEADLINE};
 

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use scrimp_model::pool::EndpointKey;
 use scrimp_model::smoke::{Page, PageResult};
+use scrimp_pools::pool::EndpointKey;
 
 use crate::rules::{REFERENCE_TIMEOUT, ROUND_PAUSE, SLOW_FACTOR, SLOW_MIN};
 

@@ -7,7 +7,7 @@
 //! | part | method | result |
 //! |---|---|---|
 //! | `check` | sends the same GET to the reference and the suspect | an ejection or a rollback |
-//! | [`Split`](scrimp_model::outlier::Split) | divides the visitors' requests at random | an ejection |
+//! | [`Split`](scrimp_pools::outlier::Split) | divides the visitors' requests at random | an ejection |
 //! | `check`, without a reference | requests a page that must work | a reported problem |
 //! | `alarm`, `overload` | count the visitors' requests | a reported problem |
 //!
@@ -38,13 +38,13 @@ use overload::Overloads;
 pub use rules::DEADLINE;
 use scrimp_model::alert::{Alert, Harm, SiteName, Subject};
 use scrimp_model::app::{AppState, Transport};
-use scrimp_model::backend::{Backend, BackendHealth};
 use scrimp_model::deploy::{CheckState, REPORTED_SECTIONS_MAX, TakeoverTraffic};
 use scrimp_model::member::NodeId;
-use scrimp_model::outlier::Findings;
 use scrimp_model::path::RequestPath;
-use scrimp_model::pool::{Endpoint, EndpointKey, Pools, PortRoutes};
 use scrimp_model::smoke::{Page, PageResult};
+use scrimp_pools::backend::{Backend, BackendHealth};
+use scrimp_pools::outlier::Findings;
+use scrimp_pools::pool::{Endpoint, EndpointKey, Pools, PortRoutes};
 use suspect::Suspect;
 
 /// Interval at which [`Judge::update`] must be called.

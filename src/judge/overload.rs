@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use scrimp_model::backend::Load;
 use scrimp_model::name::{AppName, NodeName};
-use scrimp_model::outlier::Symptom;
-use scrimp_model::pool::{Endpoint, EndpointKey, Pools};
+use scrimp_pools::backend::Load;
+use scrimp_pools::outlier::Symptom;
+use scrimp_pools::pool::{Endpoint, EndpointKey, Pools};
 
 /// Length of one step: the window over which requests are counted.
 const STEP: Duration = Duration::from_secs(5);

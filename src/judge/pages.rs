@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use scrimp_model::alert::PageName;
-use scrimp_model::outlier::{Outlier, Severity, Symptom};
 use scrimp_model::section::{SECTIONS_MAX, Section};
 use scrimp_model::smoke::{Page, PageResult, SmokeTest};
+use scrimp_pools::outlier::{Outlier, Severity, Symptom};
 
 use crate::check::Conclusion;
 use crate::rules::{ALARM_TIME_MAX, FAILURES_ALONE, REST};

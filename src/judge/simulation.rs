@@ -9,8 +9,8 @@ use std::num::NonZeroU32;
 use std::ops::Range;
 
 use scrimp_model::app::{AppSettings, PolicyName};
-use scrimp_model::outlier::Symptom;
 use scrimp_model::testing::{quick_or_usual, short_or_full};
+use scrimp_pools::outlier::Symptom;
 use world::{Record, World};
 
 use crate::deploy::WatchState;

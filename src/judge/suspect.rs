@@ -8,13 +8,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
-use scrimp_model::backend::{BackendHealth, Incident, IncidentKind, Load};
 use scrimp_model::deploy::{CheckState, FaultCounts, TakeoverTraffic};
 use scrimp_model::name::NodeName;
-use scrimp_model::outlier::{Outlier, Severity, Split};
-use scrimp_model::pool::{Endpoint, EndpointKey, ProgramPair};
 use scrimp_model::section::Section;
 use scrimp_model::smoke::Page;
+use scrimp_pools::backend::{BackendHealth, Incident, IncidentKind, Load};
+use scrimp_pools::outlier::{Outlier, Severity, Split};
+use scrimp_pools::pool::{Endpoint, EndpointKey, ProgramPair};
 
 use crate::check::{Check, Conclusion, Plan};
 use crate::pages::{Pages, Reason};

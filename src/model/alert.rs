@@ -99,7 +99,7 @@ pub enum Subject {
     Shared(Line<100>),
 }
 
-/// The name of a site in alerts, such as `example.com/blog`: see [`Route::site_name`](crate::pool::Route::site_name).
+/// The name of a site in alerts, such as `example.com/blog`: see `Route::site_name` in `scrimp-pools`.
 /// For an internal application, it is `application NAME`.
 pub type SiteName = Line<100>;
 

@@ -24,12 +24,12 @@ pub use encoding::RawField;
 pub use keys::AppKey;
 pub use limits::AppLimits;
 pub use opened::opened_paths;
+pub(crate) use rules::RuleInput;
 pub use rules::{
     BackendValues, Case, Extension, FixedHeader, FixedHeaders, FixedResponse, Found, LoginServer, Method, PATHS_MAX,
     PasswordHash, PathValues, Period, Place, RULES_MAX, Rate, RateLimit, Redirect, Rule, RuleError, RuleRedirect,
-    RuleTable, Switch, User, UserName, Users, is_identity_header, is_same_header,
+    RuleTable, Switch, User, UserName, Users, count_cases, is_identity_header, is_same_header,
 };
-pub(crate) use rules::{RuleInput, count_cases};
 use serde::{Deserialize, Serialize};
 pub use settings::AppSettings;
 
@@ -462,7 +462,8 @@ impl Offer {
 impl App {
     /// Returns the application as balancers treat it. An internal application becomes plain TCP without domains,
     /// because balancers never parse its requests.
-    pub(crate) fn as_balanced(&self) -> Cow<'_, Self> {
+    #[must_use]
+    pub fn as_balanced(&self) -> Cow<'_, Self> {
         match self.is_internal() {
             true => Cow::Owned(Self { protocol: Protocol::Tcp, domains: Vec::new(), ..self.clone() }),
             false => Cow::Borrowed(self),

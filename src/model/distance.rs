@@ -49,7 +49,8 @@ impl Distance {
 
 /// Whether a backend at `distance` is far, given the distance of the `nearest` backend in use. A backend whose distance
 /// is unknown is far.
-pub(crate) fn is_far(distance: Option<Duration>, nearest: Duration, was_far: bool) -> bool {
+#[must_use]
+pub fn is_far(distance: Option<Duration>, nearest: Duration, was_far: bool) -> bool {
     distance.is_none_or(|distance| if was_far { distance >= nearest + NEAR_GAP } else { distance > nearest + FAR_GAP })
 }
 

@@ -14,7 +14,7 @@ use crate::wire;
 const PERMISSIONS_BYTES_MAX: usize = 900;
 
 /// Maximum size in bytes of [`Permissions`] in the encodings that scrimp 0.10 reads.
-pub(crate) const SMALL_BYTES_MAX: usize = 481;
+pub const SMALL_BYTES_MAX: usize = 481;
 
 /// The permissions of a backend. The default allows all public applications, and no internal one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -182,7 +182,8 @@ impl Permissions {
     ///
     /// A machine that may serve all domains always is. Any other needs each permission of `other`. If `other` has no
     /// domain, it must also have no further permission, because unrelated sites often use the same database.
-    pub(crate) fn can_replace(&self, other: &Self) -> bool {
+    #[must_use]
+    pub fn can_replace(&self, other: &Self) -> bool {
         if self.domains.is_none() {
             return true;
         }
@@ -198,7 +199,8 @@ impl Permissions {
     }
 
     /// Returns the size of these permissions in the encodings of scrimp 0.10.
-    pub(crate) fn unpacked_bytes(&self) -> usize {
+    #[must_use]
+    pub fn unpacked_bytes(&self) -> usize {
         let domains = wire::encode(&self.domains).len();
         if self.offers.is_empty() && self.uses.is_empty() {
             return domains;

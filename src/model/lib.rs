@@ -1,17 +1,15 @@
-//! The types that all crates share, and the decisions about them: applications, members, pools and load balancing.
+//! The vocabulary that all crates share: names, applications, members, settings, and what machines tell each other.
 //!
 //! - [`app`]: an application and its settings, and the offer in which a node announces its applications.
 //! - [`member`]: the members of the cluster (the roster).
-//! - [`pool`]: turns the roster into routes and backend pools, and finds the pool for a request.
-//! - [`backend`]: one backend, with its health, load counters, retry budget and bandwidth limits.
-//! - [`balance`]: the load balancing policies, which pick one backend of a pool.
 //! - [`deploy`]: the reports that a backend sends to the cluster about `scrimp restart`.
-//! - [`outlier`]: the findings of outlier detection, about backends that respond with errors.
+//! - [`standby`]: a balancer's choice of a database's primary, and what a machine makes of it.
 //! - [`smoke`]: the requests of a smoke test.
 //! - [`name`] and [`mod@path`]: validated names, and the normalization of request paths.
 //! - [`certificate`] and [`document`]: TLS certificates, and the documents in which balancers exchange them.
 //! - [`alert`]: the record of alerts that balancers share.
-//! - [`proxy_settings`]: the settings of the built-in proxy.
+//! - [`pool_settings`] and [`proxy_settings`]: the settings of a balancer and of its built-in proxy.
+//! - [`network`]: classifies and groups IP addresses.
 //! - [`ready_path`]: the HTTP response with which a balancer reports whether it is ready.
 //! - [`share`] and [`fair_table`]: share a limit between the keys and sites of backends, or between clients.
 //! - [`wire`] and [`version`]: extensible wire formats, and the error messages for a mismatch of versions.
@@ -40,9 +38,7 @@ macro_rules! string_conversions {
 
 pub mod alert;
 pub mod app;
-pub mod backend;
 pub mod backoff;
-pub mod balance;
 pub mod certificate;
 pub mod closed_id;
 pub mod deploy;
@@ -55,10 +51,8 @@ pub mod key;
 pub mod member;
 pub mod name;
 pub mod network;
-pub mod outlier;
 pub mod pass;
 pub mod path;
-pub mod pool;
 pub mod pool_settings;
 pub mod proxy_settings;
 pub mod ready_path;
@@ -74,7 +68,6 @@ pub mod testing;
 pub mod timeouts;
 pub mod tunnel;
 pub mod version;
-pub mod visitor;
 pub mod wire;
 pub mod worker;
 

@@ -1,4 +1,4 @@
-//! A machine's part in the election of a database's primary. `src/model/pool/primary.rs` has the balancers' part, and
+//! A machine's part in the election of a database's primary. `src/pools/pool/primary.rs` has the balancers' part, and
 //! explains the rules. This module does no I/O.
 
 use serde::{Deserialize, Serialize};

@@ -62,7 +62,8 @@ pub struct WorkerInstance<'a> {
     pub node: &'a NodeName,
     /// The worker's state on that node.
     pub state: WorkerState,
-    pub(crate) member: &'a Member,
+    /// The worker's node, as the roster has it.
+    pub member: &'a Member,
 }
 
 impl WorkerInstance<'_> {

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use scrimp_gossip::Gossip;
 use scrimp_judge::WatchReports;
 use scrimp_model::app::{App, AppState, Offer, Protocol, Switch};
-use scrimp_model::backend::{Drain, Load};
 use scrimp_model::deploy::{Takeover, TrafficReport};
 use scrimp_model::member::{Member, NodeId, Roster};
 use scrimp_model::name::AppName;
-use scrimp_model::pool::{AutoHttps, Endpoint, EndpointKey, Pools, PortRoutes, Route};
 use scrimp_model::ready_path;
+use scrimp_pools::backend::{Drain, Load};
+use scrimp_pools::pool::{AutoHttps, Endpoint, EndpointKey, Pools, PortRoutes, Route};
 use scrimp_report::problem::{Board, Impact};
 use scrimp_report::{CountOldWorkers, DirectFile, IdleApps, OfferFeedback, OfferProblem};
 use scrimp_sys::watch::Watched as _;
@@ -329,7 +329,7 @@ pub async fn refusals(gossip: &Gossip, omitted: &[AppName]) -> String {
 mod tests {
     use scrimp_model::member::Reach;
     use scrimp_model::name::Port;
-    use scrimp_model::pool::PoolInputs;
+    use scrimp_pools::pool::PoolInputs;
 
     use super::*;
 

@@ -15,7 +15,7 @@ use scrimp_model::Failure;
 use scrimp_model::app::{App, AppState, Offer};
 use scrimp_model::member::{Member, NodeId, Reach, Role};
 use scrimp_model::name::{AppName, Port};
-use scrimp_model::pool::{ListedApp, ListedBackend};
+use scrimp_pools::pool::{ListedApp, ListedBackend};
 use scrimp_report::{ListReport, LocalAppReport};
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use tokio::sync::watch;

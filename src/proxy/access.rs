@@ -10,8 +10,8 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use scrimp_model::app::Clients;
-use scrimp_model::backend::Backend;
-use scrimp_model::pool::Pool;
+use scrimp_pools::backend::Backend;
+use scrimp_pools::pool::Pool;
 
 use crate::io::notify::{LocalNotify, Notified};
 use crate::worker::Worker;

@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use scrimp_model::app::AppSettings;
-use scrimp_model::backend::Backend;
-use scrimp_model::pool::{Origin, Pools, Validity};
 use scrimp_model::share::{Owner, keep_fairly};
+use scrimp_pools::backend::Backend;
+use scrimp_pools::pool::{Origin, Pools, Validity};
 pub use source::Revocations;
 use source::Source;
 use tokio::sync::watch;
@@ -404,8 +404,8 @@ mod tests {
     use scrimp_model::app::Protocol;
     use scrimp_model::member::{Reach, Roster};
     use scrimp_model::name::Port;
-    use scrimp_model::pool::PoolInputs;
     use scrimp_model::share::KeyOwner;
+    use scrimp_pools::pool::PoolInputs;
 
     use super::*;
 

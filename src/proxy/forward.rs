@@ -64,9 +64,9 @@ use std::net::IpAddr;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::rc::Rc;
 
-use scrimp_model::backend::Lease;
 use scrimp_model::name::PathPrefix;
-use scrimp_model::pool::Pool;
+use scrimp_pools::backend::Lease;
+use scrimp_pools::pool::Pool;
 use scrimp_report::RuleStep;
 
 use crate::forward::attempt::{AttemptError, OtherRequests};

@@ -44,8 +44,8 @@ use anyhow::Context;
 #[cfg(feature = "testing")]
 pub use http::testing;
 use scrimp_model::certificate::Managed;
-use scrimp_model::pool::Pools;
 use scrimp_model::proxy_settings as settings;
+use scrimp_pools::pool::Pools;
 use scrimp_report::balancers::BalancerState;
 use scrimp_report::{ListenReport, ProxyCounters};
 use scrimp_sys::inherited::PassedSocket;

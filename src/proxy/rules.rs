@@ -40,8 +40,8 @@ use std::sync::Arc;
 
 pub(crate) use auth::Turns;
 use scrimp_model::app::{AppSettings, BackendValues, Found, PathValues, RuleTable, User, is_same_header};
-use scrimp_model::backend::Backend;
-use scrimp_model::pool::Pool;
+use scrimp_pools::backend::Backend;
+use scrimp_pools::pool::Pool;
 
 use crate::forward::attempt::OtherRequests;
 use crate::forward::cached::Forwarding;

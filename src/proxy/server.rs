@@ -20,7 +20,7 @@ use std::time::Duration;
 use anyhow::Context;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::name::Port;
-use scrimp_model::pool::{Pools, PortRoutes};
+use scrimp_pools::pool::{Pools, PortRoutes};
 use scrimp_sys::watch::Watched as _;
 use scrimp_sys::{descriptors, heartbeat};
 use tokio::net::{TcpListener, TcpStream};
@@ -152,7 +152,7 @@ async fn run(
 /// the earliest one, and this saves that call for each request.
 async fn keep_early_timer() {
     loop {
-        tokio::time::sleep(scrimp_model::backend::LATE * 9 / 10).await;
+        tokio::time::sleep(scrimp_pools::backend::LATE * 9 / 10).await;
     }
 }
 
@@ -465,7 +465,7 @@ mod tests {
     use scrimp_model::app::Protocol;
     use scrimp_model::certificate::Managed;
     use scrimp_model::member::{Reach, Roster};
-    use scrimp_model::pool::PoolInputs;
+    use scrimp_pools::pool::PoolInputs;
     use scrimp_report::ProxyCounters;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tracing::field::Field;

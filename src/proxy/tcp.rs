@@ -12,9 +12,9 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
-use scrimp_model::backend::{Lease, Rank};
 use scrimp_model::name::{Hostname, Port};
-use scrimp_model::pool::{Pool, PortRoutes};
+use scrimp_pools::backend::{Lease, Rank};
+use scrimp_pools::pool::{Pool, PortRoutes};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use scrimp_model::app::IpProtocol;
 use scrimp_model::name::Port;
-use scrimp_model::pool::{Pool, Pools, PortRoutes};
 use scrimp_model::share::Owner;
+use scrimp_pools::pool::{Pool, Pools, PortRoutes};
 use scrimp_sys::inherited;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{Mutex, watch};

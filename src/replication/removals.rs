@@ -34,7 +34,7 @@ use scrimp_model::member::{Member, Roster};
 use scrimp_model::name::ClusterName;
 use scrimp_model::name::NodeName;
 use scrimp_model::pass::{Credentials, Generations, Origin, Pass, Removals};
-use scrimp_model::pool::Pools;
+use scrimp_pools::pool::Pools;
 use scrimp_report::SeedReport;
 use scrimp_report::balancers::Balancers;
 use scrimp_report::problem::{self, Alerting, Kind, Problem};
@@ -378,7 +378,7 @@ mod tests {
     use scrimp_model::invitation::Permissions;
     use scrimp_model::member::Reach;
     use scrimp_model::name::Port;
-    use scrimp_model::pool::PoolInputs;
+    use scrimp_pools::pool::PoolInputs;
 
     use super::*;
 

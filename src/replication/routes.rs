@@ -1,7 +1,7 @@
 //! Shares the known routes with the other balancers, and saves them in the seed stores, so that they survive while no
 //! balancer runs.
 //!
-//! This module carries each balancer's route list as opaque text. [`scrimp_model::pool::read_known_routes`] parses the
+//! This module carries each balancer's route list as opaque text. [`scrimp_pools::pool::read_known_routes`] parses the
 //! lists, and the pools merge them. Every new list from another balancer is used. From a seed store, only the list that
 //! is newest at startup is used, because the others may be years old.
 
@@ -17,8 +17,8 @@ use scrimp_model::key::derive;
 use scrimp_model::member::{Member, NodeId, Role, Roster};
 use scrimp_model::name::ClusterName;
 use scrimp_model::pass::Credentials;
-use scrimp_model::pool::{Elections, Votes, is_known_routes_line};
 use scrimp_model::wire::PARTLY_UNREADABLE;
+use scrimp_pools::pool::{Elections, Votes, is_known_routes_line};
 use scrimp_report::problem::{Alerting, Kind};
 use scrimp_seed::Collection;
 use scrimp_sys::watch::Watched as _;

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 
 use parking_lot::Mutex;
-use scrimp_model::backend::ClientBucket;
 use scrimp_model::name::{AppName, NodeName};
 use scrimp_model::share::{Owner, Shares};
+use scrimp_pools::backend::ClientBucket;
 use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
 

@@ -16,12 +16,12 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use scrimp_model::alert::Harm;
-use scrimp_model::backend::drain::{Draining, Usage};
-use scrimp_model::backend::{Backend, BackendHealth, Lease};
 use scrimp_model::name::AppName;
 use scrimp_model::pass::{Origin, Pass};
-use scrimp_model::pool::Pools;
 use scrimp_model::share::{KeyOwner, Owner};
+use scrimp_pools::backend::drain::{Draining, Usage};
+use scrimp_pools::backend::{Backend, BackendHealth, Lease};
+use scrimp_pools::pool::Pools;
 use scrimp_report::problem::{Alerting, Kind};
 use scrimp_report::{Availability, UseReport};
 use scrimp_sys::time::sleep_until;

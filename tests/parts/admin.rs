@@ -17,7 +17,7 @@ use scrimp_model::certificate::Managed;
 use scrimp_model::key::KeyId;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::Port;
-use scrimp_model::pool::{PoolInputs, Pools};
+use scrimp_pools::pool::{PoolInputs, Pools};
 use scrimp_report::{
     CertificateReport, CertificateState, ContactReport, GenerateReport, GossipCounters, JoinReport, KeyReport,
     ListenReport, LocalAppReport, MemberKeys, ProxyCounters, SeedReport, StoreReport,

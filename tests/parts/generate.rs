@@ -27,7 +27,7 @@ use scrimp_model::app::{App, AppLimits, AppSettings, AppState, Offer, PolicyName
 use scrimp_model::certificate::{CertificateName, Managed, ManagedCertificate};
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Roster};
 use scrimp_model::name::Weight;
-use scrimp_model::pool::{ListedApp, ListedBackend, PoolInputs, Pools, SecureHosts};
+use scrimp_pools::pool::{ListedApp, ListedBackend, PoolInputs, Pools, SecureHosts};
 use scrimp_report::GenerateReport;
 use support::nginx::*;
 use support::{Origin, PATIENCE, eventually, free_port, require, short_or_full, tls, until_ok};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use scrimp_generate::{BackendTls, Certificate, Config, Generator, TemplateSource};
 use scrimp_model::app::{App, Protocol, ProxyProtocol};
-use scrimp_model::pool::Pools;
+use scrimp_pools::pool::Pools;
 use support::haproxy::Haproxy;
 use support::nginx::*;
 use support::{Origin, eventually, free_port, repository, tls, until_ok};

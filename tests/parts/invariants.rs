@@ -106,13 +106,19 @@ fn crates_avoid_the_forbidden_imports() {
         ("supervisor", "admin"),
         ("supervisor", "generate"),
         ("config", "proxy"),
+        ("config", "pools"),
+        ("gossip", "pools"),
         ("acme", "proxy"),
         ("acme", "generate"),
         // `acme` imports `replication`, so the restrictions of `acme` apply to `replication` too.
         ("replication", "proxy"),
         ("replication", "generate"),
     ];
-    let is_found = |(name, used): &(&str, &str)| dependencies(name).contains_key(&format!("scrimp-{used}"));
+    // The simulation of the gossip builds pools, with the feature `testing`.
+    let is_found = |&(name, used): &(&str, &str)| {
+        let is_for_simulation = |settings: &toml::Value| name == "gossip" && settings.get("optional").is_some();
+        dependencies(name).get(&format!("scrimp-{used}")).is_some_and(|settings| !is_for_simulation(settings))
+    };
     let found: Vec<_> = forbidden.into_iter().filter(is_found).collect();
     assert!(found.is_empty(), "move the common types down to model or report: {found:?}");
 }
@@ -120,7 +126,8 @@ fn crates_avoid_the_forbidden_imports() {
 #[test]
 fn modules_without_io_keep_their_promise() {
     let mut sources = sources();
-    sources.retain(|(file, code)| file.starts_with("model/") || file.starts_with("translate/") || code.contains(NO_IO));
+    let crates = ["model/", "pools/", "translate/"];
+    sources.retain(|(file, code)| crates.iter().any(|name| file.starts_with(name)) || code.contains(NO_IO));
     assert!(sources.len() > 100, "only {} files promise to do no I/O", sources.len());
     assert_absent(&sources, IO_NAMES);
 }

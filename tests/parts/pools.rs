@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use scrimp_model::app::App;
 use scrimp_model::member::{NodeId, Roster};
-use scrimp_model::pool::{PoolInputs, Pools};
+use scrimp_pools::pool::{PoolInputs, Pools};
 use support::nginx::{member, web};
 use support::promise;
 

@@ -10,7 +10,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use scrimp_model::certificate::{CertificateName, Managed, ManagedCertificate};
 use scrimp_model::name::Port;
-use scrimp_model::pool::SecureHosts;
+use scrimp_pools::pool::SecureHosts;
 use scrimp_proxy::Config;
 use support::frames::Client;
 use support::tls::{Authority, DAY, TestCertificate, Tls, any_client, ask, connect, get, leaf, valid};

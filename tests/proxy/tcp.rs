@@ -9,9 +9,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use scrimp_model::app::{AppState, PolicyName};
-use scrimp_model::backend::BackendHealth;
 use scrimp_model::member::{MemberState, Reach};
 use scrimp_model::name::{Port, Weight};
+use scrimp_pools::backend::BackendHealth;
 use scrimp_proxy::OnRemoval;
 use scrimp_sys::watch::Watched as _;
 use support::{

@@ -10,7 +10,7 @@ use scrimp_model::app::{App, AppState, Offer, PolicyName, Protocol};
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::Port;
-use scrimp_model::pool::{PoolInputs, Pools};
+use scrimp_pools::pool::{PoolInputs, Pools};
 use scrimp_proxy::tls::TlsError;
 use scrimp_proxy::{Config, Proxy};
 use scrimp_report::{ListenReport, ProxyCounters};

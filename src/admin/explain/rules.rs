@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use scrimp_model::app::{Case, FixedHeader, LoginServer, Place, RateLimit, RuleTable, without_ignored_parameters};
 use scrimp_model::path::RequestPath;
-use scrimp_model::pool::{Pool, Pools};
+use scrimp_pools::pool::{Pool, Pools};
 
 use super::Target;
 

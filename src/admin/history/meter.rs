@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use scrimp_model::app::Transport;
-use scrimp_model::backend::{Load, ResponseTimes};
 use scrimp_model::name::AppName;
-use scrimp_model::pool::Pools;
+use scrimp_pools::backend::{Load, ResponseTimes};
+use scrimp_pools::pool::Pools;
 
 /// An application, or one of its backends.
 pub(super) type Key = (AppName, Option<SocketAddr>);

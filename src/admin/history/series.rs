@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
-use scrimp_model::backend::ResponseTimes;
 use scrimp_model::name::NodeName;
 use scrimp_model::share::Owner;
+use scrimp_pools::backend::ResponseTimes;
 use serde::{Deserialize, Serialize};
 
 use super::Range;

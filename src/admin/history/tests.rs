@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use scrimp_model::app::Protocol;
-use scrimp_model::backend::Load;
-use scrimp_model::pool::Endpoint;
 use scrimp_model::share::KeyOwner;
+use scrimp_pools::backend::Load;
+use scrimp_pools::pool::Endpoint;
 
 use super::*;
 use crate::view::TrafficView;

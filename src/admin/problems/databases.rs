@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use scrimp_model::alert::Awaited;
 use scrimp_model::name::AppName;
-use scrimp_model::pool::{Database, Pools};
+use scrimp_pools::pool::{Database, Pools};
 use scrimp_report::list_names;
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use scrimp_model::alert::Awaited;
 use scrimp_model::app::AppState;
 use scrimp_model::member::Roster;
-use scrimp_model::pool::{Endpoint, EndpointKey, Path, Pools};
+use scrimp_pools::pool::{Endpoint, EndpointKey, Path, Pools};
 use scrimp_report::list_names;
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use scrimp_model::backend::Backend;
 use scrimp_model::member::Roster;
 use scrimp_model::name::{NodeName, Release};
-use scrimp_model::pool::{Pool, Pools};
 use scrimp_model::worker::WorkerInstance;
+use scrimp_pools::backend::Backend;
+use scrimp_pools::pool::{Pool, Pools};
 use scrimp_report::list_names;
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 
@@ -138,8 +138,8 @@ mod tests {
 
     use scrimp_model::app::{App, AppState, Offer, Protocol};
     use scrimp_model::member::{Member, NodeId, Role};
-    use scrimp_model::pool::PoolInputs;
     use scrimp_model::worker::Worker;
+    use scrimp_pools::pool::PoolInputs;
 
     use super::*;
 

@@ -8,8 +8,8 @@ use scrimp_model::alert::Awaited;
 use scrimp_model::app::{LoginServer, PathValues, Transport};
 use scrimp_model::member::Roster;
 use scrimp_model::name::AppName;
-use scrimp_model::pool::{Pool, Pools, Route};
 use scrimp_model::share::Owner;
+use scrimp_pools::pool::{Pool, Pools, Route};
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 
 use crate::absent::AwaitedNodes;

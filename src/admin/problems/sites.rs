@@ -8,12 +8,12 @@ use scrimp_judge::DEADLINE;
 use scrimp_model::Failure;
 use scrimp_model::alert::{Awaited, Harm};
 use scrimp_model::app::App;
-use scrimp_model::backend::{BackendHealth, ConnectFailure, HealthReason};
 use scrimp_model::member::{Member, Roster};
 use scrimp_model::name::{AppName, DomainPattern, NodeName};
-use scrimp_model::outlier::Symptom;
 use scrimp_model::pass::Origin;
-use scrimp_model::pool::{AutoHttps, Pools, Route, Unreachable};
+use scrimp_pools::backend::{BackendHealth, ConnectFailure, HealthReason};
+use scrimp_pools::outlier::Symptom;
+use scrimp_pools::pool::{AutoHttps, Pools, Route, Unreachable};
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 use scrimp_report::{NAMES_MAX, list_names};
 

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use scrimp_model::alert::Awaited;
 use scrimp_model::member::{Member, MemberState, Roster};
 use scrimp_model::name::{NodeName, ProgramName};
-use scrimp_model::pool::KnownWorkers;
 use scrimp_model::worker::{WorkerInstance, WorkerState};
+use scrimp_pools::pool::KnownWorkers;
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 
 use crate::absent::AwaitedNodes;

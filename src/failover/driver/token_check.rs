@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use scrimp_model::backoff::Backoff;
 use scrimp_model::name::{DomainPattern, Hostname, NodeName};
-use scrimp_model::pool::Pools;
+use scrimp_pools::pool::Pools;
 use scrimp_provider::dns::{Dns, DnsProvider, DnsSettings};
 use scrimp_provider::{ErrorKind, ProviderError};
 use scrimp_report::problem::{Alerting, Kind};

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use scrimp_model::name::DomainPattern;
-use scrimp_model::pool::{AutoHttps, Route};
+use scrimp_pools::pool::{AutoHttps, Route};
 
 use super::{Environment, HttpServer, HttpTable, Location, PathMaps};
 

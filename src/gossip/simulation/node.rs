@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 use scrimp_model::app::AppState;
-use scrimp_model::backend::{BackendHealth, HealthReason};
 use scrimp_model::document::{Indexes, Topic};
 use scrimp_model::member::{Member, MemberState, NodeId, Role, Roster};
-use scrimp_model::pool::{PoolInputs, Pools};
+use scrimp_pools::backend::{BackendHealth, HealthReason};
+use scrimp_pools::pool::{PoolInputs, Pools};
 use scrimp_report::JoinReport;
 
 use super::baseline::Plain;

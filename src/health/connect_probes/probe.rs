@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use scrimp_model::backend::{CONNECT_PROBE_TIMEOUT, ConnectFailure, Load};
-use scrimp_model::pool::{Endpoint, Path};
 use scrimp_model::tunnel::{INTERNAL_LISTEN, TunnelTarget};
+use scrimp_pools::backend::{CONNECT_PROBE_TIMEOUT, ConnectFailure, Load};
+use scrimp_pools::pool::{Endpoint, Path};
 use scrimp_tunnel::{Frames, Tunnels};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use scrimp_model::app::{App, AppState, Offer, Protocol};
-use scrimp_model::backend::{Backend, IncidentKind, LATE, Lease, PathHash, QUICK};
-use scrimp_model::balance::Cookie;
 use scrimp_model::deploy::{Takeover, TrafficReport};
 use scrimp_model::member::{Member, NodeId, Role, Roster};
 use scrimp_model::name::{NodeName, Port};
-use scrimp_model::outlier::{Severity, SplitRequest, Symptom};
-use scrimp_model::pool::{PoolInputs, Pools};
 use scrimp_model::section::Section;
 use scrimp_model::smoke::{Page, PageResult};
+use scrimp_pools::backend::{Backend, IncidentKind, LATE, Lease, PathHash, QUICK};
+use scrimp_pools::balance::Cookie;
+use scrimp_pools::outlier::{Severity, SplitRequest, Symptom};
+use scrimp_pools::pool::{PoolInputs, Pools};
 
 use super::{Reply, Scenario, Visit, WARM_UP};
 use crate::deploy::{SmokeStep, SmokeTrial, Watch, WatchState};

@@ -38,8 +38,7 @@ use std::fmt;
 use std::num::{NonZeroU32, NonZeroU64};
 use std::str::FromStr;
 
-pub(crate) use cases::count_cases;
-pub use cases::{Case, Place};
+pub use cases::{Case, Place, count_cases};
 pub use check::{PATHS_MAX, RULES_MAX, RuleError};
 pub(crate) use conditions::RuleInput;
 pub use conditions::{Extension, Method};
@@ -289,7 +288,8 @@ impl AppSettings {
         self.rules.iter().chain([&self.root])
     }
 
-    pub(crate) fn user_lists(&self) -> impl Iterator<Item = &Users> {
+    /// Returns the values of the key `users`, in the application and in its rules.
+    pub fn user_lists(&self) -> impl Iterator<Item = &Users> {
         self.all_rules().filter_map(|rule| rule.users.as_ref()?.on())
     }
 
@@ -325,7 +325,8 @@ impl AppSettings {
     /// Returns a copy with only the access restrictions (`clients`, `users` and `auth`) of the application and of its
     /// rules. If there are too many rules or users, the copy rejects all clients instead, because merging them with
     /// other backends' settings could keep a balancer busy for seconds.
-    pub(crate) fn protections(&self) -> Self {
+    #[must_use]
+    pub fn protections(&self) -> Self {
         if self.rules.len() > RULES_MAX || self.user_lists().any(|users| users.check().is_err()) {
             return Self { root: Rule { clients: Some(Clients::none()), ..Rule::default() }, ..Self::default() };
         }

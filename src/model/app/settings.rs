@@ -17,7 +17,7 @@
 //!    `src/model/app/rules/table.rs`. If the `RuleTable` holds a field of `AppSettings`, also add it to
 //!    [`AppSettings::needs_rule_table`].
 //! 4. **Checks.** In `src/model/app/rules/check.rs`, check how it fits other keys, and add a key of rules to
-//!    `contested_key`. Count a value of variable size in `src/model/pool/budget.rs`. Add a key that guards access to
+//!    `contested_key`. Count a value of variable size in `src/pools/pool/budget.rs`. Add a key that guards access to
 //!    [`Rule::protects`] and `AppSettings::protections`, both in `src/model/app/rules.rs`.
 //! 5. **Configuration reader.** Parse it in `src/config/app.rs`, or for a rule in `src/config/app/rules.rs`. A key that
 //!    is only for HTTP is rejected for other protocols automatically; any other restriction needs an entry in
@@ -58,7 +58,7 @@ const DRAIN_GRACE: Duration = Duration::from_secs(3);
 pub struct AppSettings {
     /// How to choose among the application's backends. With `None`, the balancer's own default applies.
     pub policy: Option<PolicyName>,
-    /// The failover priority: see [`Backend::priority`](crate::backend::Backend::priority).
+    /// The failover priority: see `Backend::priority` in `scrimp-pools`.
     #[serde(skip_serializing_if = "is_zero")]
     pub priority: u16,
     /// Which PROXY protocol header the backend expects, if any. Only for `tcp`.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use scrimp_acme::{Https, Mode, store};
 use scrimp_config::Config;
 use scrimp_generate::TemplateSource;
-use scrimp_model::pool::Pools;
+use scrimp_pools::pool::Pools;
 use scrimp_report::CertificateReport;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;

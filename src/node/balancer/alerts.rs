@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use scrimp_admin::Sources;
 use scrimp_alert::{Inputs, Settings, heartbeat};
-use scrimp_model::pool::Pools;
+use scrimp_pools::pool::Pools;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, watch};
 

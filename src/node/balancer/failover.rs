@@ -5,7 +5,7 @@ use std::sync::Arc;
 pub(crate) use scrimp_failover::driver::Handle;
 use scrimp_failover::driver::{Driver, delegation, token_check};
 use scrimp_failover::standby;
-use scrimp_model::pool::Pools;
+use scrimp_pools::pool::Pools;
 use tokio::sync::watch;
 
 use crate::Node;

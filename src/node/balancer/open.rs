@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_model::closed_id::ClosedId;
-use scrimp_model::pool::Pools;
+use scrimp_pools::pool::Pools;
 use scrimp_report::requests::OpenRequest;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, watch};

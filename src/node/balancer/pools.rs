@@ -24,9 +24,9 @@ use scrimp_failover::probes::witness::WITNESSES_MAX;
 use scrimp_gossip::Gossip;
 use scrimp_model::key::derive;
 use scrimp_model::member::{Member, Role, Roster};
-use scrimp_model::pool::{Machine, OfferPace, Pools};
 use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback, add_direct_file};
 use scrimp_offer::offering::OwnFeedback;
+use scrimp_pools::pool::{Machine, OfferPace, Pools};
 use scrimp_report::problem;
 use scrimp_sys::address;
 use scrimp_sys::local_address::has_low_ports;
@@ -256,9 +256,9 @@ mod tests {
     use scrimp_model::member::Reach;
     use scrimp_model::name::Port;
     use scrimp_model::pass::Credentials;
-    use scrimp_model::pool::SecureHosts;
     use scrimp_model::pool_settings::PoolSettings;
     use scrimp_model::ready_path::Identity;
+    use scrimp_pools::pool::SecureHosts;
     use scrimp_replication::removals::Trust;
     use scrimp_replication::routes::KnownRoutes;
     use scrimp_sys::state_file::StateDirectory;
@@ -340,14 +340,14 @@ mod tests {
         let is_postponed = pools.get_and_update().unhealthy() == 0;
         // A recent successful request keeps the backend healthy although the gossip reports it as silent. On a busy
         // test machine, that success may already be too old.
-        let is_old = load.since_success(Instant::now()).unwrap() >= scrimp_model::pool::EVIDENCE;
+        let is_old = load.since_success(Instant::now()).unwrap() >= scrimp_pools::pool::EVIDENCE;
         assert!(is_postponed || is_old, "the recent success postpones the suspicion");
 
         // Once its last successful request is too old, the backend that the gossip reports as silent must become
         // unhealthy, even though the roster does not change again.
         let soon = timeout(Duration::from_secs(20), pools.wait_for(|pools| pools.unhealthy() > 0));
         assert!(soon.await.is_ok_and(|pools| pools.is_ok()));
-        assert!(load.since_success(Instant::now()).unwrap() >= scrimp_model::pool::EVIDENCE);
+        assert!(load.since_success(Instant::now()).unwrap() >= scrimp_pools::pool::EVIDENCE);
 
         closed.cancel();
         task.await.unwrap();

@@ -9,7 +9,7 @@ use scrimp_health::readiness::{
 use scrimp_health::silence::{Ending, SilenceCheck};
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::Roster;
-use scrimp_model::pool::Pools;
+use scrimp_pools::pool::Pools;
 use scrimp_report::balancers::{Balancers, Readiness, SILENT_BALANCER};
 use scrimp_report::problem::{self, Alerting, Kind, Problem};
 use scrimp_report::{CertificateReport, GenerateReport, KeyReport, ListenReport};

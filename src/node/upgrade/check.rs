@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use scrimp_config::AppConfig;
 use scrimp_model::app::AppState;
-use scrimp_model::backend::{Backend, BackendHealth};
 use scrimp_model::member::{Member, Role, Roster};
 use scrimp_model::name::{AppName, NodeName};
 use scrimp_model::pass::PassDigest;
-use scrimp_model::pool::{Endpoint, EndpointKey, Path, Pools};
 use scrimp_model::tunnel::{INTERNAL_LISTEN, TunnelTarget};
 use scrimp_model::version::VERSION;
+use scrimp_pools::backend::{Backend, BackendHealth};
+use scrimp_pools::pool::{Endpoint, EndpointKey, Path, Pools};
 use scrimp_report::{JoinReport, LocalAppReport, OfferProblem, list_names};
 use serde::{Deserialize, Serialize};
 
@@ -416,7 +416,7 @@ mod tests {
 
     use scrimp_model::app::Protocol;
     use scrimp_model::member::Reach;
-    use scrimp_model::pool::PoolInputs;
+    use scrimp_pools::pool::PoolInputs;
 
     use super::*;
 

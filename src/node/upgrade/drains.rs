@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use scrimp_model::app::AppState;
-use scrimp_model::backend::{BackendHealth, Condition, Drain, HealthReason};
-use scrimp_model::pool::Pools;
 use scrimp_model::tunnel::is_internal;
+use scrimp_pools::backend::{BackendHealth, Condition, Drain, HealthReason};
+use scrimp_pools::pool::Pools;
 
 /// The keyword that begins the line with which the new process of an upgrade tells the old one which backends drain.
 pub(super) const WORD: &str = "drains";
@@ -50,8 +50,8 @@ pub(super) fn apply(text: &str, pools: &Pools, now: Instant) {
 mod tests {
     use scrimp_model::app::Protocol;
     use scrimp_model::member::{Reach, Roster};
-    use scrimp_model::pool::PoolInputs;
     use scrimp_model::testing::{Growth, check_text};
+    use scrimp_pools::pool::PoolInputs;
 
     use super::*;
 

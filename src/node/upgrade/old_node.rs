@@ -40,7 +40,7 @@ pub(crate) struct OldNode {
     pub(crate) state: BalancerState,
     pub(crate) removals: Option<StoredRemovals>,
     /// The routes that members offer and the state of each database's primary election, serialized by
-    /// [`Pools::known_routes`](scrimp_model::pool::Pools::known_routes).
+    /// [`Pools::known_routes`](scrimp_pools::pool::Pools::known_routes).
     pub(crate) routes: String,
     /// The certificates from ACME, as the JSON of [`Inbox::to_json`](scrimp_acme::Inbox::to_json).
     pub(crate) certificates: Option<String>,

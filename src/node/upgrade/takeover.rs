@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
-use scrimp_model::pool::Pools;
 use scrimp_model::pool_settings::Direct;
 use scrimp_model::version::VERSION;
 use scrimp_offer::feedback::{COUNT_INTERVAL, OpenInOldProcesses};
+use scrimp_pools::pool::Pools;
 use scrimp_report::log;
 use scrimp_sys::inherited;
 use scrimp_sys::watch::Watched as _;

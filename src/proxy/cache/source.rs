@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use scrimp_model::app::AppSettings;
-use scrimp_model::backend::Backend;
 use scrimp_model::pass::{Credentials, Removals};
-use scrimp_model::pool::{Origin, Validity};
+use scrimp_pools::backend::Backend;
+use scrimp_pools::pool::{Origin, Validity};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 

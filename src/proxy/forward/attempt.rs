@@ -15,8 +15,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use scrimp_model::app::Protocol;
-use scrimp_model::backend::{Backend, BackendHealth, Lease};
-use scrimp_model::pool::Pool;
+use scrimp_pools::backend::{Backend, BackendHealth, Lease};
+use scrimp_pools::pool::Pool;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 

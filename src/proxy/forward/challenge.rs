@@ -5,13 +5,15 @@
 //! An HTML page that had to wait sets the cookie too, and becomes private. Another response sets it unless a shared
 //! cache may store it. If the queued requests fill the memory budget, the waiting page is sent immediately.
 
+mod visitor;
+
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use scrimp_model::backend::{Backend, Rank};
-use scrimp_model::pool::Pool;
-use scrimp_model::visitor::Visitor;
+use scrimp_pools::backend::{Backend, Rank};
+use scrimp_pools::pool::Pool;
 use scrimp_report::RuleStep;
+use visitor::Visitor;
 
 use crate::forward::client::Client;
 use crate::forward::stream::is_type;

@@ -6,10 +6,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use scrimp_model::backend::{Backend, Direction, Pace};
 use scrimp_model::name::{AppName, Port};
-use scrimp_model::pool::PortRoutes;
 use scrimp_model::share::Owner;
+use scrimp_pools::backend::{Backend, Direction, Pace};
+use scrimp_pools::pool::PortRoutes;
 
 use crate::forward::attempt::FailedAttempt;
 use crate::forward::route;

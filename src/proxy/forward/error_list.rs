@@ -3,10 +3,10 @@
 
 use std::time::SystemTime;
 
-use scrimp_model::backend::Backend;
 use scrimp_model::name::AppName;
-use scrimp_model::pool::Pool;
 use scrimp_model::share::Owner;
+use scrimp_pools::backend::Backend;
+use scrimp_pools::pool::Pool;
 use scrimp_report::failed_requests::{FailedRequest, RequestOutcome};
 
 use crate::forward::attempt::{Attempt, FailedAttempt};

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use scrimp_model::backend::{Backend, Lease};
+use scrimp_pools::backend::{Backend, Lease};
 use tokio::time::Instant;
 
 use crate::forward::attempt::{Attempt, AttemptError, FailedAttempt};

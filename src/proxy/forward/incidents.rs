@@ -2,9 +2,9 @@
 
 use std::borrow::Cow;
 
-use scrimp_model::backend::{Backend, IncidentKind, QUICK};
 use scrimp_model::section::Section;
 use scrimp_model::smoke::Page;
+use scrimp_pools::backend::{Backend, IncidentKind, QUICK};
 use tokio::time::Instant;
 
 use crate::forward::attempt::{Attempt, AttemptError, AttemptResult};

@@ -3,7 +3,7 @@
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use scrimp_model::backend::LATE;
+use scrimp_pools::backend::LATE;
 use tokio::time::Instant;
 
 use crate::forward::attempt::{Attempt, AttemptError};
@@ -90,7 +90,7 @@ impl Progress {
         };
         let waited = now - began;
         attempt.lease.backend().load.responses.record_time(waited);
-        if waited >= scrimp_model::backend::QUICK && status < 500 {
+        if waited >= scrimp_pools::backend::QUICK && status < 500 {
             attempt.list_slow(status);
         }
 

@@ -14,8 +14,8 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
-use scrimp_model::backend::{AppLoad, Backend, Queued, Rank};
-use scrimp_model::pool::Pool;
+use scrimp_pools::backend::{AppLoad, Backend, Queued, Rank};
+use scrimp_pools::pool::Pool;
 use tokio::time::{Instant, sleep_until};
 
 use crate::forward::client::Client;

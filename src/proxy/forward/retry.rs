@@ -10,8 +10,8 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
 
-use scrimp_model::backend::{Backend, IncidentKind, LATE, Lease};
-use scrimp_model::pool::Pool;
+use scrimp_pools::backend::{Backend, IncidentKind, LATE, Lease};
+use scrimp_pools::pool::Pool;
 use scrimp_report::failed_requests::{ABANDONED, FailedRequest};
 use tokio::time::Instant;
 

@@ -1,6 +1,6 @@
 //! Routes a request: finds the pool of its application by listen port, host and path.
 //!
-//! The routing tables and their order of matching are in `scrimp_model::pool::HttpRoutes`.
+//! The routing tables and their order of matching are in `scrimp_pools::pool::HttpRoutes`.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use scrimp_model::name::Port;
 use scrimp_model::path::{RequestPath, UnclearPath, merge_first_slashes};
-use scrimp_model::pool::{Pool, Pools, PortRoutes};
+use scrimp_pools::pool::{Pool, Pools, PortRoutes};
 
 use crate::forward::client::Client;
 use crate::http::head::RequestHead;

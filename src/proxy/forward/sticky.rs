@@ -6,10 +6,10 @@
 
 use std::net::SocketAddr;
 
-use scrimp_model::backend::{Backend, Lease};
-use scrimp_model::balance::Cookie;
-use scrimp_model::pool::Pool;
 use scrimp_model::section::Section;
+use scrimp_pools::backend::{Backend, Lease};
+use scrimp_pools::balance::Cookie;
+use scrimp_pools::pool::Pool;
 
 use crate::forward::fallback;
 use crate::http::request::Request;

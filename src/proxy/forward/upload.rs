@@ -14,8 +14,8 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use scrimp_model::backend::Backend;
-use scrimp_model::pool::Pool;
+use scrimp_pools::backend::Backend;
+use scrimp_pools::pool::Pool;
 use tokio::time::Instant;
 
 use crate::forward::attempt::{AttemptError, OtherRequests};

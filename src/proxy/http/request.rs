@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use edit::HeadEdit;
-use scrimp_model::outlier::SplitRequest;
 use scrimp_model::path::RequestPath;
+use scrimp_pools::outlier::SplitRequest;
 use tokio::time::Instant;
 
 use crate::http::head::{Length, RequestHead, lower_case, raw_bytes};

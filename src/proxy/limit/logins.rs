@@ -21,8 +21,8 @@ use aws_lc_rs::rand::SystemRandom;
 use parking_lot::Mutex;
 use scrimp_model::app::{User, Users};
 use scrimp_model::name::{AppName, DomainPattern};
-use scrimp_model::pool::Scope;
 use scrimp_model::share::Owner;
+use scrimp_pools::pool::Scope;
 use tokio::sync::Mutex as Turns;
 use tokio::time::timeout_at;
 

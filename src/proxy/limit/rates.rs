@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use scrimp_model::app::RateLimit;
-use scrimp_model::pool::Scope;
 use scrimp_model::share::Owner;
+use scrimp_pools::pool::Scope;
 
 use crate::limit::allowances::{Allowance, Allowances};
 use crate::limit::hosts::network;

@@ -5,7 +5,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use scrimp_model::backend::{Backend, Direction, Pace, Transfer, piece_bytes};
+use scrimp_pools::backend::{Backend, Direction, Pace, Transfer, piece_bytes};
 use tokio::time::{Instant, Sleep};
 
 use crate::io::alarm::Alarm;

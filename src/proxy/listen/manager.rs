@@ -10,7 +10,7 @@ use scrimp_model::app::{IpProtocol, Transport};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::Managed;
 use scrimp_model::name::Port;
-use scrimp_model::pool::{AutoHttps, Pools, PortRoutes};
+use scrimp_pools::pool::{AutoHttps, Pools, PortRoutes};
 use scrimp_report::ListenReport;
 use scrimp_sys::inherited;
 use scrimp_sys::time::sleep_until;

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 pub(crate) use line::{Facts, RuleOutcome};
-use scrimp_model::backend::Backend;
 use scrimp_model::name::AppName;
+use scrimp_pools::backend::Backend;
 use scrimp_report::{CacheResult, Counter, ProxyCounters};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep};

@@ -19,8 +19,8 @@ use std::time::Duration;
 pub(crate) use queue::Turns;
 use reply::Reply;
 use scrimp_model::app::{LoginServer, is_identity_header};
-use scrimp_model::backend::Lease;
 use scrimp_model::name::Hostname;
+use scrimp_pools::backend::Lease;
 use scrimp_report::RuleStep;
 use tokio::time::{Instant, timeout};
 

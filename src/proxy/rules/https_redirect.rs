@@ -1,6 +1,6 @@
 //! Redirects requests from port 80 to HTTPS.
 
-use scrimp_model::pool::PortRoutes;
+use scrimp_pools::pool::PortRoutes;
 
 use crate::forward::route::Target;
 use crate::http::own_response::OwnResponse;

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use ending::Ending;
 pub(crate) use ending::Payload;
 use rustix::net::SendFlags;
-use scrimp_model::backend::{self, Backend, BackendHealth, Lease, Load};
+use scrimp_pools::backend::{self, Backend, BackendHealth, Lease, Load};
 use scrimp_report::Counter;
 use socket2::SockRef;
 use tokio::io::Interest;

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use scrimp_model::backend::Lease;
+use scrimp_pools::backend::Lease;
 
 use crate::io::stream::Stream;
 use crate::limit::memory::Account;

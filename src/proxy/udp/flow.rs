@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use scrimp_model::backend::Lease;
-use scrimp_model::pool::Pool;
+use scrimp_pools::backend::Lease;
+use scrimp_pools::pool::Pool;
 use socket2::Socket;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;

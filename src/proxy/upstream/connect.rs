@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 use scrimp_model::app::{Protocol, Transport};
-use scrimp_model::backend::{Backend, Lease};
 use scrimp_model::tunnel::TunnelTarget;
+use scrimp_pools::backend::{Backend, Lease};
 use scrimp_sys::descriptors;
 use scrimp_sys::local_address::is_local;
 use scrimp_sys::procfs;

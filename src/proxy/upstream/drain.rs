@@ -1,10 +1,10 @@
-//! Wakes the task of a connection when a drain requires it to close. [`scrimp_model::backend::drain`] has the rules.
+//! Wakes the task of a connection when a drain requires it to close. [`scrimp_pools::backend::drain`] has the rules.
 
 use std::task::Context;
 
-use scrimp_model::backend::drain::Draining;
-pub(crate) use scrimp_model::backend::drain::{Demand, Usage};
-use scrimp_model::backend::{Backend, Load};
+use scrimp_pools::backend::drain::Draining;
+pub(crate) use scrimp_pools::backend::drain::{Demand, Usage};
+use scrimp_pools::backend::{Backend, Load};
 use tokio::time::{Instant, Sleep};
 
 use crate::io::alarm::Alarm;

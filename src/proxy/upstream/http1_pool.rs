@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 use scrimp_model::app::Protocol;
-use scrimp_model::backend::{Backend, Load};
 use scrimp_model::pass::PassDigest;
 use scrimp_model::share::{Owner, Shares};
+use scrimp_pools::backend::{Backend, Load};
 use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 
@@ -256,8 +256,8 @@ fn accepts_work(load: &Load) -> bool {
 mod tests {
     use scrimp_model::member::{Reach, Roster};
     use scrimp_model::name::Port;
-    use scrimp_model::pool::{PoolInputs, Pools};
     use scrimp_model::share::KeyOwner;
+    use scrimp_pools::pool::{PoolInputs, Pools};
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;

@@ -24,8 +24,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use h2::client::{Builder, SendRequest};
-use scrimp_model::backend::{Backend, Load};
 use scrimp_model::pass::PassDigest;
+use scrimp_pools::backend::{Backend, Load};
 use socket2::SockRef;
 use tokio::sync::Mutex;
 use tokio::time::Instant;

@@ -9,8 +9,8 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use scrimp_model::backend::{Backend, Lease};
-use scrimp_model::pool::Pool;
+use scrimp_pools::backend::{Backend, Lease};
+use scrimp_pools::pool::Pool;
 
 use crate::limit::admission::{Admission, BackendSlot};
 use crate::limit::memory::{Account, Charge};

@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker, ready};
 
-use scrimp_model::backend::{Lease, Load};
+use scrimp_pools::backend::{Lease, Load};
 use tokio_util::sync::{WaitForCancellationFuture, WaitForCancellationFutureOwned};
 
 use crate::settings::OnRemoval;

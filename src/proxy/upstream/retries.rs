@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use scrimp_model::backend::Backend;
-use scrimp_model::pool::Pool;
+use scrimp_pools::backend::Backend;
+use scrimp_pools::pool::Pool;
 use tokio::time::Instant;
 
 use crate::Config;

@@ -4,7 +4,7 @@
 use std::sync::{Arc, OnceLock};
 
 use scrimp_model::pass::{Pass, Removals};
-use scrimp_model::pool::Pools;
+use scrimp_pools::pool::Pools;
 use scrimp_report::{CountOldWorkers, GenerateReport, Remark};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;

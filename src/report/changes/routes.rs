@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use scrimp_model::app::{AppState, Transport};
 use scrimp_model::name::{DomainPattern, HTTP_PORT, PathPrefix, Port};
-use scrimp_model::pool::{AutoHttps, Endpoint, EndpointKey, Pool, Pools, Route};
 use scrimp_model::share::Owner;
+use scrimp_pools::pool::{AutoHttps, Endpoint, EndpointKey, Pool, Pools, Route};
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched;
 use tokio::sync::watch;
@@ -194,7 +194,7 @@ fn node_names(pool: &Pool) -> String {
 mod tests {
     use scrimp_model::app::Protocol;
     use scrimp_model::member::{Reach, Roster};
-    use scrimp_model::pool::PoolInputs;
+    use scrimp_pools::pool::PoolInputs;
 
     use super::*;
 

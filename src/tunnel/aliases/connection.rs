@@ -11,9 +11,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use scrimp_model::app::Protocol;
-use scrimp_model::backend::Load;
-use scrimp_model::pool::Endpoint;
 use scrimp_model::tunnel::TunnelTarget;
+use scrimp_pools::backend::Load;
+use scrimp_pools::pool::Endpoint;
 use scrimp_sys::watch::Watched as _;
 use socket2::SockRef;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};

@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use scrimp_model::member::Member;
-use scrimp_model::pool::{PoolInputs, Pools};
+use scrimp_pools::pool::{PoolInputs, Pools};
 use scrimp_sys::watch::Watched as _;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context as _, ensure};
 use scrimp_generate::TemplateSource;
 use scrimp_model::app::{App, AppState, Offer, PolicyName, Protocol};
-use scrimp_model::backend::Load;
 use scrimp_model::certificate::ManagedSummary;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::Port;
-use scrimp_model::pool::{PoolInputs, Pools, PortRoutes};
+use scrimp_pools::backend::Load;
+use scrimp_pools::pool::{PoolInputs, Pools, PortRoutes};
 
 use crate::contest::{Bench, median};
 

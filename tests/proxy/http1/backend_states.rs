@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use scrimp_model::app::AppState;
-use scrimp_model::backend::Load;
 use scrimp_model::member::{MemberState, Reach};
+use scrimp_pools::backend::Load;
 use scrimp_proxy::OnRemoval;
 use support::http_proxy::{GET, HttpProxy, NEVER, POST, without_timeouts};
 use support::recorder::{Gate, Recorder, Step};
@@ -247,7 +247,7 @@ fn envoy_3263_only_backend_still_gets_requests_until_it_is_down() {
         // A backend that is down gets no requests, because its address may belong to another machine by now.
         publish_as(&proxy, &at, 1, MemberState::Down, Reach::Silent);
         until("the workers have the new state", || {
-            proxy.pools().loads().all(|load| load.health() == scrimp_model::backend::BackendHealth::Down)
+            proxy.pools().loads().all(|load| load.health() == scrimp_pools::backend::BackendHealth::Down)
         });
         assert_eq!(proxy.get("/").status(), 503, "{on_removal:?}");
     }

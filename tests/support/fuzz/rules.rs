@@ -9,7 +9,7 @@ use scrimp_model::app::{Clients, Rule};
 use scrimp_model::name::Port;
 use scrimp_model::path::RequestPath;
 use scrimp_model::path::merge_first_slashes;
-use scrimp_model::pool::{HttpRoutes, PoolInputs, Pools, PortRoutes};
+use scrimp_pools::pool::{HttpRoutes, PoolInputs, Pools, PortRoutes};
 
 use crate::proxy::roster;
 use crate::{Node, http_app};

@@ -235,7 +235,7 @@ proptest::proptest! {
     #[test]
     fn unknown_setting_closes_its_application_only_if_it_is_required(tag in 1000..u16::MAX, is_required: bool, value: Vec<u8>) {
         use scrimp_model::member::{Reach, Roster};
-        use scrimp_model::pool::{PoolInputs, Pools};
+        use scrimp_pools::pool::{PoolInputs, Pools};
         let mut sent = record();
         first_app(&mut sent).settings_mut().ignored.push(RawField { tag, is_required, value });
 

@@ -174,7 +174,8 @@ fn groups<'a>(lists: impl Iterator<Item = impl Iterator<Item = &'a str>>) -> Vec
 /// is more than `most`. Each case is an entry in the route's lookup table.
 ///
 /// Counting compares each path with all rules. It stops at `most`, which therefore also bounds the CPU time.
-pub(crate) fn count_cases(prefix: &PathPrefix, rules: &[&Rule], most: usize) -> Option<usize> {
+#[must_use]
+pub fn count_cases(prefix: &PathPrefix, rules: &[&Rule], most: usize) -> Option<usize> {
     let add = |sum: usize, cases: Cases<'_>| sum.checked_add(cases.count()).filter(|sum| *sum <= most);
     Cases::of_paths(&prefix.folded(), rules).try_fold(0, add)
 }

@@ -245,7 +245,7 @@ impl RuleTable {
         })
     }
 
-    /// Returns the values for a request whose target [`HttpRoutes::route`](crate::pool::HttpRoutes::route) has
+    /// Returns the values for a request whose target `HttpRoutes::route` in `scrimp-pools` has
     /// accepted. `has_override` is whether the request has a method override header, such as `X-HTTP-Method-Override`.
     #[must_use]
     pub fn find(&self, method: &str, path: &RequestPath<'_>, has_override: bool) -> Found<'_> {
@@ -326,7 +326,8 @@ impl RuleTable {
     /// This is stricter than the ambiguity check for routes, because the same backend serves the paths of both rules.
     /// The path must select the same rule when it is normalized as the most lenient server would do it. It must also do
     /// so undecoded, as Express routes it, because a rule may lift an access restriction.
-    pub(crate) fn is_unclear(&self, path: &RequestPath<'_>) -> bool {
+    #[must_use]
+    pub fn is_unclear(&self, path: &RequestPath<'_>) -> bool {
         // Reject paths with `..` if the application uses a login server (`auth`). That server may admit all paths that
         // begin with `/public/`, which would include `/public/../admin`.
         if self.has_auth && path.climbs() {

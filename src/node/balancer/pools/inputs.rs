@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use scrimp_generate::omitted::TemplateSupport;
 use scrimp_health::open_ports::PortTests;
-use scrimp_model::backend::ConnectFailure;
-use scrimp_model::balance::CookieKey;
 use scrimp_model::closed_id::ClosedId;
-use scrimp_model::outlier::Findings;
 use scrimp_model::pass::{Credentials, PassDigest};
-use scrimp_model::pool::{ConnectFailures, ListedApp, Machine, PoolInputs, SecureHosts, Votes};
 use scrimp_model::pool_settings::PoolSettings;
 use scrimp_model::tunnel::LocalApps;
+use scrimp_pools::backend::ConnectFailure;
+use scrimp_pools::balance::CookieKey;
+use scrimp_pools::outlier::Findings;
+use scrimp_pools::pool::{ConnectFailures, ListedApp, Machine, PoolInputs, SecureHosts, Votes};
 use scrimp_replication::removals::Trust;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;

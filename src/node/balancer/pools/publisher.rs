@@ -6,11 +6,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use scrimp_model::member::Roster;
 use scrimp_model::name::NodeName;
-use scrimp_model::pool::{
+use scrimp_model::ready_path::Identity;
+use scrimp_pools::pool::{
     Aliases, Elections, KnownWorkers, PoolInputs, Pools, PortRoutes, Protections, Route, is_known_routes_line,
     read_known_routes,
 };
-use scrimp_model::ready_path::Identity;
 use scrimp_replication::routes::KnownRoutes;
 use scrimp_sys::state_file::{StateDirectory, StateFile};
 use scrimp_sys::time::cpu_time;

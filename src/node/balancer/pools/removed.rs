@@ -15,7 +15,7 @@ use std::fmt;
 use scrimp_model::member::Roster;
 use scrimp_model::name::NodeName;
 use scrimp_model::pass::Origin;
-use scrimp_model::pool::Pools;
+use scrimp_pools::pool::Pools;
 
 /// The removed nodes, and the nodes that the removal of a reusable invitation would remove.
 #[derive(Debug, Default, PartialEq, Eq)]

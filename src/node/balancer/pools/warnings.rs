@@ -12,8 +12,8 @@ use scrimp_health::open_ports::{Exposure, PortTests};
 use scrimp_model::Failure;
 use scrimp_model::app::{App, AppKey, Offer};
 use scrimp_model::member::{Member, NodeId, Roster};
-use scrimp_model::pool::Pools;
 use scrimp_model::rollout::{Query, Question};
+use scrimp_pools::pool::Pools;
 use scrimp_report::warning::{OfferWarning, quoted};
 use scrimp_report::{OfferFeedback, OfferProblem};
 

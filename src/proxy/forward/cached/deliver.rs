@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use scrimp_model::backend::Backend;
-use scrimp_model::pool::Pool;
+use scrimp_pools::backend::Backend;
+use scrimp_pools::pool::Pool;
 use scrimp_report::CacheResult;
 use tokio::time::Instant;
 

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
-use scrimp_model::backend::Backend;
 use scrimp_model::name::AppName;
-use scrimp_model::pool::Pool;
+use scrimp_pools::backend::Backend;
+use scrimp_pools::pool::Pool;
 use scrimp_report::CacheResult;
 use tokio::time::{Instant, Sleep};
 

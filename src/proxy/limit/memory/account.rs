@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use parking_lot::Mutex;
-use scrimp_model::backend::{AppLoad, Rank};
 use scrimp_model::share::Owner;
+use scrimp_pools::backend::{AppLoad, Rank};
 
 use super::{Budget, Share, replace_part};
 use crate::limit::hosts::network;

@@ -7,9 +7,9 @@ use std::io::Write as _;
 use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use scrimp_model::backend::Backend;
 use scrimp_model::name::{AppName, PathPrefix};
 use scrimp_model::redact;
+use scrimp_pools::backend::Backend;
 use scrimp_report::{CacheResult, RuleStep};
 use scrimp_sys::time::Time;
 

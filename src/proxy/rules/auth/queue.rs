@@ -8,9 +8,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use scrimp_model::backend::{Lease, Rank};
 use scrimp_model::name::Hostname;
 use scrimp_model::share::{KeyOwner, Owner};
+use scrimp_pools::backend::{Lease, Rank};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{sleep, timeout};
 

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use scrimp_model::backend::Lease;
+use scrimp_pools::backend::Lease;
 use tokio::time::timeout;
 
 use super::{Direction, LINGER_MAX, Outcome, Relay};

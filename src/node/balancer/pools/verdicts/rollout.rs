@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use scrimp_generate::dry_run;
 use scrimp_model::app::{App, AppState, Protocol};
-use scrimp_model::backend::CONNECT_PROBE_TIMEOUT;
 use scrimp_model::member::Member;
 use scrimp_model::name::AppName;
-use scrimp_model::pool::Pools;
 use scrimp_model::rollout::Question;
+use scrimp_pools::backend::CONNECT_PROBE_TIMEOUT;
+use scrimp_pools::pool::Pools;
 use scrimp_report::{ListenReport, OfferProblem, UnservedRoute, Verdict};
 use scrimp_sys::watch::Watched as _;
 
@@ -196,7 +196,7 @@ mod tests {
     use scrimp_model::app::{Offer, Transport};
     use scrimp_model::member::{Reach, Roster};
     use scrimp_model::name::Port;
-    use scrimp_model::pool::PoolInputs;
+    use scrimp_pools::pool::PoolInputs;
     use scrimp_report::GenerateReport;
     use tokio::sync::{mpsc, watch};
 

@@ -13,10 +13,10 @@ use scrimp_model::app::{App, AppState, Transport};
 use scrimp_model::member::Member;
 use scrimp_model::name::{AppName, DomainPattern, HTTP_PORT, HTTPS_PORT, PathPrefix, Port};
 use scrimp_model::path::RequestPath;
-use scrimp_model::pool::{AutoHttps, Endpoint, Pools, Route};
 use scrimp_model::rollout::{PlainHost, RemoteRoute, Surroundings, WorkingPage};
 use scrimp_model::smoke::{Page, PageResult, Scheme, SmokeTest};
 use scrimp_model::wire;
+use scrimp_pools::pool::{AutoHttps, Endpoint, Pools, Route};
 use scrimp_tunnel::Tunnels;
 use tokio::task::JoinSet;
 
