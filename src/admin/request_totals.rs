@@ -124,7 +124,7 @@ mod tests {
         let key = |name: &str, port: u16| (name.parse().unwrap(), SocketAddr::from(([127, 0, 0, 1], port)));
         let endpoint = |load: &Arc<Load>| Endpoint::healthy(Arc::clone(load), Instant::now());
         let endpoints = loads.iter().map(|(name, port, load)| (key(name, *port), endpoint(load))).collect();
-        Pools { endpoints, ..Pools::default() }
+        Pools::with_endpoints(endpoints)
     }
 
     fn load(requests: u64, failures: u64, active: u32) -> Arc<Load> {

@@ -92,7 +92,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-pub use access::RemoteMember;
+use access::RemoteMember;
 pub use alias::Aliases;
 pub use budget::check_overlap;
 use claims::{RouteBuilder, Tables};
@@ -135,8 +135,12 @@ use crate::outlier::Findings;
 /// All that [`Pools::next`] needs besides the roster: the balancer's settings, and its observations.
 ///
 /// Each field has one source. The node collects their newest values for each computation.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct PoolInputs {
+    /// The gossip's roster, before the offers of removed backends were taken out: see [`Pools::roster`].
+    pub source: Weak<Roster>,
+    /// Whether this balancer still waits for the routes that other balancers know: see [`Pools::may_lack_routes`].
+    pub may_lack_routes: bool,
     /// The balancer's settings from `[lb]`.
     pub settings: PoolSettings,
     /// The machine on which this balancer runs.
@@ -385,9 +389,6 @@ pub struct Pools {
     pub databases: BTreeMap<AppName, Database>,
     /// The state of the election of each database's primary. Balancers share and save it.
     pub elections: Elections,
-    /// The members whose connections to this balancer cross a network in which `lb.direct` does not allow clear text,
-    /// by their address.
-    pub remote_members: HashMap<IpAddr, RemoteMember>,
     /// Grows whenever the setting `clients` of a route changes. Open connections must then be checked again.
     pub clients_revision: u64,
     /// All endpoints that members offer, including those that drain and those of nodes that are down.
@@ -400,9 +401,6 @@ pub struct Pools {
     pub aliases: Arc<Aliases>,
     /// The tunnelled endpoints that anyone on the internet can also reach at their node's address, sorted.
     pub exposed: Vec<EndpointKey>,
-    /// Load counters that no endpoint uses any more, but that still have open connections. An endpoint gets new
-    /// counters after its node was gone or down, or when its network path (direct or tunnel) changes.
-    pub former_loads: HashMap<EndpointKey, Vec<Arc<Load>>>,
     /// The applications from service discovery, whose backends run no scrimp.
     pub listed: Arc<Vec<ListedApp>>,
     /// The result of outlier detection with which these pools were computed.
@@ -425,14 +423,32 @@ pub struct Pools {
     /// endpoint's last data becomes too old to prove it alive ([`EVIDENCE`]), a reserved local port becomes free, a
     /// route without backends expires, or slow start raises a new backend's share of requests.
     pub recheck_at: Option<Instant>,
-    /// The results of validating the offers, cached so that the next pools need not validate unchanged offers again.
-    pub verdicts: Verdicts,
-    /// The path rules of each application, merged from all its backends. They are cached so that the next computation
-    /// of the pools need not merge unchanged rules again.
-    pub tables: Tables,
+    /// The members whose connections to this balancer cross a network in which `lb.direct` does not allow clear text,
+    /// by their address.
+    remote_members: HashMap<IpAddr, RemoteMember>,
+    /// Load counters that no endpoint uses any more, but that still have open connections. An endpoint gets new
+    /// counters after its node was gone or down, or when its network path (direct or tunnel) changes.
+    former_loads: HashMap<EndpointKey, Vec<Arc<Load>>>,
+    cache: Cache,
+}
+
+/// Results that the next computation of the pools reuses for the offers that have not changed.
+#[derive(Debug, Default)]
+struct Cache {
+    /// The results of validating the offers.
+    verdicts: Verdicts,
+    /// The path rules of each application, merged from all its backends.
+    tables: Tables,
 }
 
 impl Pools {
+    /// Returns the pools of a starting balancer, which have no routes: see [`Pools::is_provisional`]. `aliases` are
+    /// those that its previous process has saved.
+    #[must_use]
+    pub fn provisional(identity: Identity, aliases: Arc<Aliases>, may_lack_routes: bool) -> Self {
+        Self { identity: Some(identity), aliases, is_provisional: true, may_lack_routes, ..Self::default() }
+    }
+
     /// Whether a request at the HTTP port `clear` must be redirected to HTTPS. It must if port `tls` serves its host
     /// and path, with a certificate that every balancer has.
     #[must_use]
@@ -554,6 +570,8 @@ impl Pools {
             revision: self.revision + 1,
             clients_revision: self.clients_revision + u64::from(clients_changed),
             recheck_at,
+            is_provisional: false,
+            cache: Cache { verdicts: offers.verdicts, tables: assigned.tables },
 
             // The routes, their pools and the related tables.
             ports,
@@ -563,7 +581,6 @@ impl Pools {
             retired: deletions.retired(self, &assigned.protections, &inputs.removed, now),
             protections: assigned.protections,
             workers: self.workers.next(&inputs.learned_workers, roster, &inputs.removed, now),
-            tables: assigned.tables,
             local_ports,
             internal,
             databases,
@@ -576,7 +593,6 @@ impl Pools {
             addresses: offers.addresses,
             aliases: offers.aliases,
             watched: offers.watched,
-            verdicts: offers.verdicts,
 
             // The addresses and names of the members, from the roster.
             own_address: roster.this_node().map(|me| me.address.ip()),
@@ -591,11 +607,8 @@ impl Pools {
             cookie_key: inputs.cookie_key.clone(),
             listed: Arc::clone(&inputs.listed),
             findings: Arc::clone(&inputs.findings),
-
-            // The remaining fields get defaults, which the code that publishes the pools overrides where needed.
-            roster: Weak::new(),
-            is_provisional: false,
-            may_lack_routes: false,
+            roster: Weak::clone(&inputs.source),
+            may_lack_routes: inputs.may_lack_routes,
         }
     }
 
@@ -861,6 +874,12 @@ impl Pools {
             routes: text.lines().filter_map(|line| known::read_line(line, start, start.0)).collect(),
             ..Self::default()
         }
+    }
+
+    /// For tests: returns pools with these endpoints, and nothing else.
+    #[must_use]
+    pub fn with_endpoints(endpoints: HashMap<EndpointKey, Endpoint>) -> Self {
+        Self { endpoints, ..Self::default() }
     }
 
     /// For tests: returns the load counters of each endpoint.

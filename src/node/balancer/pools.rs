@@ -162,15 +162,14 @@ impl Updater {
         let source = Arc::downgrade(&newest);
         let members = self.inputs.trust.apply(newest, &self.publisher.current());
         let trials = self.inputs.trials.get_and_update();
-        let inputs = self.inputs.read(Machine { addresses, ..self.machine.clone() }, &trials);
+        let inputs = self.inputs.read(source, Machine { addresses, ..self.machine.clone() }, &trials);
 
         // Read these two values before updating the pools, so that a change of either during the update triggers
         // another update.
         let elects_at = Some(self.publisher.elects_at()).filter(|at| *at > Instant::now());
         let has_tried_stores = self.publisher.known_routes.has_tried_stores();
 
-        let Update { pools, cost } =
-            self.publisher.update(Arc::clone(&members), source, inputs.clone(), &trials).await?;
+        let Update { pools, cost } = self.publisher.update(Arc::clone(&members), inputs.clone(), &trials).await?;
         let cost = cost + self.verdicts.begin(&members, &pools, &inputs, &self.gossip.tunnels).await;
         let computed_at = Instant::now();
         pace.charge(cost, computed_at);

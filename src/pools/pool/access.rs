@@ -141,11 +141,11 @@ pub(super) fn member_addresses(roster: &Roster) -> BTreeSet<IpAddr> {
 
 /// A member whose connections to this balancer cross a network outside of `lb.direct`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RemoteMember {
+pub(super) struct RemoteMember {
     /// The member's name.
-    pub name: NodeName,
+    name: NodeName,
     /// Whether the member's address is that of a NAT router: see [`Member::is_behind_nat`].
-    pub is_behind_nat: bool,
+    is_behind_nat: bool,
 }
 
 /// Returns the active members on other machines, except those in the `direct` networks.

@@ -160,7 +160,7 @@ struct RuleSources {
 /// The per-path rules of a route's backends, merged into one table. The settings that were merged are kept too, so that
 /// the table can be reused while they stay the same.
 #[derive(Debug)]
-pub struct MergedRules {
+pub(super) struct MergedRules {
     sources: RuleSources,
     /// The merged per-path settings. `None` if none of the backends has rules.
     table: Option<Arc<RuleTable>>,
@@ -776,7 +776,8 @@ impl<'a> RouteBuilder<'a> {
             return merged.table.clone();
         }
 
-        let table = match self.last.tables.get(app).into_iter().flatten().find(|merged| merged.sources == sources) {
+        let table = match self.last.cache.tables.get(app).into_iter().flatten().find(|merged| merged.sources == sources)
+        {
             Some(unchanged) => unchanged.table.clone(),
             None => RuleTable::merge(path, &sources.offered, &sources.ready).map(Arc::new),
         };

@@ -61,7 +61,7 @@ impl Offers {
     /// exist in the `last` pools keep their state.
     pub(super) fn read(last: &Pools, roster: &Roster, map: &ClusterMap<'_>, inputs: &PoolInputs, now: Instant) -> Self {
         let members = members(roster);
-        let verdicts = last.verdicts.next(&members, Prices::of(&inputs.settings));
+        let verdicts = last.cache.verdicts.next(&members, Prices::of(&inputs.settings));
 
         let mut reader = OfferReader {
             allow: &inputs.settings.allow,

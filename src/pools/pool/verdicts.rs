@@ -52,7 +52,7 @@ struct Judged {
 
 /// The results of validating the offers of all backends: which applications are not served, and why.
 #[derive(Debug, Default)]
-pub struct Verdicts(HashMap<Owner, Judged>);
+pub(super) struct Verdicts(HashMap<Owner, Judged>);
 
 impl Verdicts {
     /// Validates the offers of `members`. Reuses a backend's result from `self` unless its applications or the memory

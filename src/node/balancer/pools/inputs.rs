@@ -2,11 +2,12 @@
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use scrimp_generate::omitted::TemplateSupport;
 use scrimp_health::open_ports::PortTests;
 use scrimp_model::closed_id::ClosedId;
+use scrimp_model::member::Roster;
 use scrimp_model::pass::{Credentials, PassDigest};
 use scrimp_model::pool_settings::PoolSettings;
 use scrimp_model::tunnel::LocalApps;
@@ -61,8 +62,8 @@ pub(crate) struct InputChannels {
 }
 
 impl InputChannels {
-    /// Returns the newest inputs, and marks them as seen.
-    pub(super) fn read(&mut self, machine: Machine, trials: &Outcomes) -> PoolInputs {
+    /// Returns the newest inputs, and marks them as seen. The publisher adds what it knows of other balancers.
+    pub(super) fn read(&mut self, source: Weak<Roster>, machine: Machine, trials: &Outcomes) -> PoolInputs {
         // The connect probes start only after an upgrade's takeover, which must already know the blocked ports.
         let mut connect_failures = self.connect_failures.get_and_update();
         for (key, _) in trials.iter().filter(|(_, outcome)| **outcome == Outcome::NeedsTunnel) {
@@ -70,6 +71,7 @@ impl InputChannels {
         }
 
         PoolInputs {
+            source,
             settings: self.settings.get_and_update(),
             machine,
             cookie_key: self.credentials.get_and_update().cluster_keys.first().map_or_default(CookieKey::of),
@@ -82,6 +84,7 @@ impl InputChannels {
             secure_hosts: self.secure_hosts.get_and_update(),
             listed: self.listed.get_and_update(),
             removed: self.trust.newly_removed(),
+            may_lack_routes: false,
             votes: Votes::default(),
             learned_workers: Vec::new(),
             learned_protections: Vec::new(),

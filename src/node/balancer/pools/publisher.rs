@@ -1,7 +1,7 @@
 //! Computes one snapshot of the pools, publishes it, and saves the parts that must survive a restart.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use scrimp_model::member::Roster;
@@ -110,13 +110,7 @@ impl Publisher {
         let has_only_handover = routes_in_file.is_empty() && inherited_routes.is_some();
         let has_routes = routes_in_file.ends_with(LAST_LINE) || has_only_handover;
 
-        let provisional = Pools {
-            aliases,
-            identity: Some(identity),
-            is_provisional: true,
-            may_lack_routes: !has_routes,
-            ..Pools::default()
-        };
+        let provisional = Pools::provisional(identity, aliases, !has_routes);
         let (pools, receiver) = watch::channel(Arc::new(provisional));
 
         let publisher = Self {
@@ -165,27 +159,25 @@ impl Publisher {
     }
 
     /// Computes the next pools from the usable members in `roster`, and publishes them, unless this is the new process
-    /// of an upgrade and cannot yet reach all applications of the old one. `source` is the roster before the offers of
-    /// removed backends were taken out, and `trials` has the results of an upgrade's trial connections. Returns `None`
-    /// if the computation panicked.
+    /// of an upgrade and cannot yet reach all applications of the old one. `trials` has the results of an upgrade's
+    /// trial connections. Returns `None` if the computation panicked.
     pub(super) async fn update(
         &mut self,
         roster: Arc<Roster>,
-        source: Weak<Roster>,
         mut inputs: PoolInputs,
         trials: &Outcomes,
     ) -> Option<Update> {
         let last = self.pools.get();
         let start = self.start;
-        let may_lack_routes = !self.has_routes;
 
+        inputs.may_lack_routes = !self.has_routes;
         inputs.votes = self.known_routes.votes(&roster);
         let route_texts = self.take_route_texts(&last);
         let wall_clock = SystemTime::now();
         inputs.votes.unix_time = wall_clock.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         inputs.votes.learned = route_texts.iter().map(|text| Elections::read_at(text, wall_clock)).collect();
         inputs.votes.is_incomplete |=
-            may_lack_routes || self.known_routes.has_unread() || Instant::now() < self.elects_at();
+            inputs.may_lack_routes || self.known_routes.has_unread() || Instant::now() < self.elects_at();
         inputs.votes.is_upgrade = self.has_inherited_routes && last.is_provisional;
 
         inputs.removed = self.track_removed(&inputs.removed, &roster, &last);
@@ -206,8 +198,7 @@ impl Publisher {
                 .filter(|route| route.nodes.is_empty() || !route.nodes.is_subset(&removed))
                 .filter(|route| last.may_lack_routes || !shadows_route(route, &last))
                 .collect();
-            let next = last.next_with(&learned, &roster, &inputs, now);
-            let pools = Arc::new(Pools { roster: source, may_lack_routes, ..next });
+            let pools = Arc::new(last.next_with(&learned, &roster, &inputs, now));
 
             let routes = pools.known_routes(start);
             let cost = cpu_time().saturating_sub(began);
