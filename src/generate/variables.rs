@@ -444,7 +444,7 @@ impl PathMaps {
 }
 
 /// Returns how many leading segments of a request's path can affect the choice of the application or its rule. This
-/// mirrors the built-in proxy's `HttpRoutes::depth`.
+/// mirrors the built-in proxy's `RouteTable::depth`.
 fn depth(layers: &[&Layer<'_>]) -> usize {
     let is_root = |(path, _): &(&PathPrefix, &Target)| path.segments().next().is_none();
     let last = layers.iter().position(|layer| layer.iter().any(is_root)).map_or(layers.len(), |at| at + 1);

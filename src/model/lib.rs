@@ -62,6 +62,7 @@ pub mod proxy_settings;
 pub mod ready_path;
 pub mod redact;
 pub mod rollout;
+pub mod routing;
 pub mod share;
 pub mod shared_settings;
 pub mod smoke;

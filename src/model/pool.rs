@@ -115,7 +115,7 @@ pub use pace::OfferPace;
 pub use paths::{Addresses, Path};
 pub use primary::{Database, Elections, PrimaryChoice, Votes, WaitingOffer, next_primary_term, next_standby};
 pub use protected::{ClosedId, Protections, opened_paths};
-pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
+pub use routes::{HttpRoutes, PortRoutes, Route, TcpRoutes};
 pub use snapshot::{MissingPool, Snapshot};
 pub use verdicts::UPGRADE_HINT;
 use verdicts::Verdicts;

@@ -1,18 +1,17 @@
 //! Routing: finds the pool of a request or connection by listen port, host (or SNI) and path.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ptr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use foldhash::{HashMap as FastMap, HashSet as FastSet};
+use foldhash::HashMap as FastMap;
 
 use super::claims::RouteKey;
 use super::{AutoHttps, Pool};
-use crate::app::{IpProtocol, Transport};
+use crate::app::{IpProtocol, RuleTable, Transport};
 use crate::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
-use crate::path::{RequestPath, UnclearPath};
 use crate::ready_path;
+use crate::routing::{Destination, RouteTable, parents};
 
 /// One route, for the status and for generated configurations.
 #[derive(Debug, Clone)]
@@ -89,141 +88,11 @@ pub enum PortRoutes {
 }
 
 /// The routes of one HTTP listen port.
-#[derive(Debug, Default)]
-pub struct HttpRoutes {
-    /// Routes for exact hosts.
-    pub exact: FastMap<String, PathRoutes>,
-    /// Routes for wildcards, by the name after `*.`. The longest match wins.
-    pub wildcard: FastMap<String, PathRoutes>,
-    /// Routes for any host.
-    pub any: PathRoutes,
-    /// Hosts with routes whose clients must use HTTPS.
-    pub redirected: FastSet<String>,
-    /// Wildcards whose clients must use HTTPS, by the name after `*.`. A wildcard certificate covers only one label, so
-    /// only hosts directly below that name are redirected.
-    pub redirected_below: FastSet<String>,
-}
+pub type HttpRoutes = RouteTable<Pool>;
 
-/// Pools by path prefix, the longest first.
-#[derive(Debug, Default, Clone)]
-pub struct PathRoutes(pub Vec<(PathPrefix, Arc<Pool>)>);
-
-impl PathRoutes {
-    fn find(&self, path: &str) -> Option<&Arc<Pool>> {
-        self.0.iter().find(|(prefix, _)| prefix.covers(path)).map(|(_, pool)| pool)
-    }
-}
-
-impl HttpRoutes {
-    /// Finds the pool for a host (lower case, no port, no final dot) and a path. Exact hosts are tried first, then
-    /// wildcards, then routes for any host. Within a host, the longest path prefix wins.
-    #[must_use]
-    pub fn find(&self, host: &str, path: &str) -> Option<&Arc<Pool>> {
-        let exact = || self.exact.get(host)?.find(path);
-        let wildcard = || {
-            if self.wildcard.is_empty() {
-                return None;
-            }
-            parents(host).find_map(|parent| self.wildcard.get(parent)?.find(path))
-        };
-
-        exact().or_else(wildcard).or_else(|| self.any.find(path))
-    }
-
-    /// Finds the pool for a request by its host, as [`HttpRoutes::find`] does, and its target.
-    ///
-    /// # Errors
-    /// If the path is ambiguous: the host routes by path, and a backend could read the path as one that belongs to
-    /// another application or rule.
-    pub fn route(&self, host: &str, path: &RequestPath<'_>) -> Result<Option<&Arc<Pool>>, UnclearPath> {
-        if path.is_plain() {
-            return Ok(self.find(host, path.resolved()));
-        }
-
-        let depth = self.depth(host);
-        if depth == 0 {
-            return Ok(self.find(host, "/"));
-        }
-
-        // Backends differ in how they normalize a path. So the resolved path and the path as written must select the
-        // same route.
-        let best = |selects: &dyn Fn(&PathPrefix) -> bool| {
-            self.layers(host).find_map(|routes| routes.0.iter().find(|(prefix, _)| selects(prefix)))
-        };
-        let route = best(&|prefix| prefix.covers(path.resolved()));
-        let as_written = best(&|prefix| path.may_match(prefix));
-        if path.is_unclear(depth) || as_written.map(ptr::from_ref) != route.map(ptr::from_ref) {
-            return Err(UnclearPath);
-        }
-
-        let pool = route.map(|(_, pool)| pool);
-        match pool.and_then(|pool| pool.rules.as_ref()) {
-            Some(rules) if rules.is_unclear(path) => Err(UnclearPath),
-            _ => Ok(pool),
-        }
-    }
-
-    /// Whether clients of a host must use HTTPS.
-    #[must_use]
-    pub fn redirects(&self, host: &str) -> bool {
-        let is_below = || host.split_once('.').is_some_and(|(_, parent)| self.redirected_below.contains(parent));
-        self.redirected.contains(host) || (!self.exact.contains_key(host) && is_below())
-    }
-
-    /// Whether a host has routes or rules by path, so that the path selects the application or its rule.
-    #[must_use]
-    pub fn has_path_rules(&self, host: &str) -> bool {
-        self.depth(host) > 0
-    }
-
-    /// Returns all routes that apply to a host, in the order in which they are tried.
-    pub(super) fn layers(&self, host: &str) -> impl Iterator<Item = &PathRoutes> {
-        let wildcards = parents(host).filter_map(|parent| self.wildcard.get(parent));
-        self.exact.get(host).into_iter().chain(wildcards).chain([&self.any])
-    }
-
-    /// Returns how many segments of a path can select the application or a rule for a host; 0 if there are no path
-    /// rules.
-    fn depth(&self, host: &str) -> usize {
-        let mut depth = 0;
-        for (prefix, pool) in self.layers(host).flat_map(|routes| &routes.0) {
-            depth = depth.max(pool.rules.as_ref().map_or(0, |rules| rules.depth));
-            match prefix.segments().count() {
-                // A route for `/` matches every path, so no later route is ever tried.
-                0 => break,
-                segments => depth = depth.max(segments),
-            }
-        }
-        depth
-    }
-
-    /// Adds a route. Call [`HttpRoutes::sort`] after the last one.
-    fn add(&mut self, route: &Route) {
-        let is_redirected = route.https == AutoHttps::Redirect;
-        let paths = match &route.domain {
-            None => &mut self.any,
-            Some(DomainPattern::Exact(host)) => {
-                if is_redirected {
-                    self.redirected.insert(host.as_str().to_owned());
-                }
-                self.exact.entry(host.as_str().to_owned()).or_default()
-            }
-            Some(DomainPattern::Wildcard(parent)) => {
-                if is_redirected {
-                    self.redirected_below.insert(parent.as_str().to_owned());
-                }
-                self.wildcard.entry(parent.as_str().to_owned()).or_default()
-            }
-        };
-
-        paths.0.push((route.path.clone(), Arc::clone(&route.pool)));
-    }
-
-    /// Sorts the routes of each host so that the longest path prefix comes first.
-    fn sort(&mut self) {
-        for paths in self.exact.values_mut().chain(self.wildcard.values_mut()).chain([&mut self.any]) {
-            paths.0.sort_by_key(|(prefix, _)| std::cmp::Reverse(prefix.as_str().trim_end_matches('/').len()));
-        }
+impl Destination for Pool {
+    fn rules(&self) -> Option<&RuleTable> {
+        self.rules.as_deref()
     }
 }
 
@@ -268,11 +137,6 @@ impl TcpRoutes {
     }
 }
 
-/// Returns the parent domains of a name, the nearest first: `b.c` and `c` for `a.b.c`.
-fn parents(name: &str) -> impl Iterator<Item = &str> {
-    std::iter::successors(name.split_once('.'), |(_, parent)| parent.split_once('.')).map(|(_, parent)| parent)
-}
-
 /// Groups routes by listen port. With `keeps_port_80`, port 80 is listed even if it has no route.
 pub(super) fn by_port(routes: &[Route], keeps_port_80: bool) -> BTreeMap<(Port, IpProtocol), PortRoutes> {
     let mut http: BTreeMap<Port, HttpRoutes> = BTreeMap::new();
@@ -284,7 +148,13 @@ pub(super) fn by_port(routes: &[Route], keeps_port_80: bool) -> BTreeMap<(Port, 
 
     for route in routes {
         match route.transport {
-            Transport::Http => http.entry(route.listen).or_default().add(route),
+            Transport::Http => {
+                let table = http.entry(route.listen).or_default();
+                table.insert(route.domain.as_ref(), route.path.clone(), Arc::clone(&route.pool));
+                if let (Some(domain), AutoHttps::Redirect) = (&route.domain, route.https) {
+                    table.require_https(domain);
+                }
+            }
             Transport::Tcp => tcp.entry(route.listen).or_default().add(route),
             Transport::Udp => {
                 ports.insert((route.listen, IpProtocol::Udp), PortRoutes::Udp(Arc::clone(&route.pool)));
@@ -295,8 +165,7 @@ pub(super) fn by_port(routes: &[Route], keeps_port_80: bool) -> BTreeMap<(Port, 
     for (listen, table) in tcp {
         ports.insert((listen, IpProtocol::Tcp), PortRoutes::Tcp(Arc::new(table)));
     }
-    for (listen, mut table) in http {
-        table.sort();
+    for (listen, table) in http {
         ports.insert((listen, IpProtocol::Tcp), PortRoutes::Http(Arc::new(table)));
     }
     ports

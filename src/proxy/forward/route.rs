@@ -1,13 +1,13 @@
 //! Routes a request: finds the pool of its application by listen port, host and path.
 //!
-//! The routing tables and their order of matching are in `scrimp_model::pool::HttpRoutes`.
+//! The routing tables and their order of matching are in `scrimp_model::routing`.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use scrimp_model::name::Port;
-use scrimp_model::path::{RequestPath, UnclearPath, merge_first_slashes};
+use scrimp_model::path::{RequestPath, UnclearPath};
 use scrimp_model::pool::{Pool, Pools, PortRoutes};
 
 use crate::forward::client::Client;
@@ -28,15 +28,12 @@ pub(crate) struct Target<'b> {
 }
 
 impl<'b> Target<'b> {
-    /// Reads the target from a request's head.
-    ///
-    /// If the host is routed by path, merges the leading slashes of the path, in `head` too. Otherwise a backend could
-    /// read `//a/b` as the path `/b` on the host `a`.
+    /// Reads the target from a request's head. If routing merges the leading slashes of the path, `head` changes too.
     #[inline]
     pub(super) fn read(client: &Client, head: &mut RequestHead<'_, 'b>) -> Self {
         let host = head.host.name();
-        if head.path.starts_with("//") && has_path_rules(client, &host) {
-            head.path = merge_first_slashes(head.path);
+        if head.path.starts_with("//") {
+            head.path = routed_target(client, &host, head.path);
         }
 
         let path: Cow<'_, str> =
@@ -119,9 +116,10 @@ fn awaits_https_routes(client: &Client, pools: &Pools, host: &str) -> bool {
     has_host(https.clear_port) && !has_host(https.tls_port) && client.worker.shared.tls.has_certificate_for(host)
 }
 
-fn has_path_rules(client: &Client, host: &str) -> bool {
+#[cold]
+fn routed_target<'t>(client: &Client, host: &str, target: &'t str) -> &'t str {
     client.worker.with_pools(|pools| match pools.tcp_port_routes(client.port) {
-        Some(PortRoutes::Http(routes)) => routes.has_path_rules(host),
-        _ => false,
+        Some(PortRoutes::Http(routes)) => routes.routed_target(host, target),
+        _ => target,
     })
 }
