@@ -7,6 +7,7 @@
 //! - [`balance`]: the load balancing policies, which pick one backend of a pool.
 //! - [`deploy`]: the reports that a backend sends to the cluster about `scrimp restart`.
 //! - [`outlier`]: the findings of outlier detection, about backends that respond with errors.
+//! - [`routing`] and [`fate`]: which route gets an HTTP request, and what happens to it there.
 //! - [`smoke`]: the requests of a smoke test.
 //! - [`name`] and [`mod@path`]: validated names, and the normalization of request paths.
 //! - [`certificate`] and [`document`]: TLS certificates, and the documents in which balancers exchange them.
@@ -49,6 +50,7 @@ pub mod distance;
 pub mod document;
 mod failure;
 pub mod fair_table;
+pub mod fate;
 pub mod invitation;
 pub mod key;
 pub mod member;

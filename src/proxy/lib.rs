@@ -64,8 +64,6 @@ use crate::limit::memory;
 use crate::listen::manager;
 pub use crate::listen::probe::PortProbe;
 use crate::log::requests;
-#[cfg(feature = "testing")]
-pub use crate::rules::strip_path::strip as strip_path;
 use crate::server::pressure;
 pub use crate::upstream::connect::Connector;
 

@@ -1,16 +1,16 @@
-//! Rules that look at a request before a backend gets it, or change the headers of its response. Each has a file in
-//! `rules/`.
+//! Executes the rules that look at a request before a backend gets it, or change the headers of its response. Each has
+//! a file in `rules/`. [`scrimp_model::fate`] decides which of them apply to a request, and in which order.
 //!
 //! | function | runs | rules |
 //! |---|---|---|
-//! | [`on_request`] | once | those of the balancer: ready path, ACME challenge, misdirected request, HTTPS redirect |
-//! | [`on_route`] | for each route | `canonical`, `clients`, `rate`, `users` or `auth`, `dotfiles`, `respond`, `redirect`, `max-body` |
+//! | [`on_request`] | once | those of the balancer: each [`Interception`] |
+//! | [`on_route`] | for each route | those of the application: each [`Step`] |
 //! | [`on_backend`] | for each attempt | `strip-path`, `request-headers` |
 //! | [`on_response`] | once | HSTS, the `Location` of `strip-path`, `headers`, the cookies of `auth` |
 //!
-//! To add a rule, write its `apply` function in a new file, and call it from one of the functions above. It then
-//! applies to HTTP/1 and HTTP/2, towards clients and backends. The settings of the balancer are in `client.config`, and
-//! those of the application in [`AppRules`].
+//! A new rule for requests begins in [`scrimp_model::fate`]. Write its `apply` function in a new file, and call it from
+//! one of the functions above. It then applies to HTTP/1 and HTTP/2, towards clients and backends. The settings of the
+//! balancer are in `client.config`, and those of the application in [`AppRules`].
 //!
 //! A rule that protects an application belongs in [`on_route`]. A request is routed again after its upload and for each
 //! retry, and may then reach another application.
@@ -19,6 +19,7 @@
 //! The rules of applications run only for applications that have a [`RuleTable`].
 
 mod acme_challenge;
+mod arrival;
 mod auth;
 mod canonical;
 mod clients;
@@ -26,12 +27,11 @@ mod headers;
 mod hsts;
 mod https_redirect;
 pub(crate) mod max_body;
-mod misdirected;
 mod rate;
 mod ready_path;
 mod redirect;
 mod respond;
-pub(crate) mod strip_path;
+mod strip_path;
 mod users;
 
 use std::ops::ControlFlow;
@@ -41,6 +41,7 @@ use std::sync::Arc;
 pub(crate) use auth::Turns;
 use scrimp_model::app::{AppSettings, BackendValues, Found, PathValues, RuleTable, User, is_same_header};
 use scrimp_model::backend::Backend;
+use scrimp_model::fate::{self, Fate, Interception, Step};
 use scrimp_model::pool::Pool;
 
 use crate::forward::attempt::OtherRequests;
@@ -90,28 +91,34 @@ pub(crate) struct AppRules {
 impl AppRules {
     /// Finds the settings for a request. Returns `None` if its application has no rules, or if its head was freed.
     pub(crate) fn find(pool: &Pool, request: &Request) -> Option<Self> {
+        Self::decide(pool, request).map(|(rules, _)| rules)
+    }
+
+    /// Like [`Self::find`], and also returns what the rules do with the request.
+    fn decide<'p>(pool: &'p Pool, request: &Request) -> Option<(Self, Fate<'p>)> {
         let table = pool.rules.as_ref()?;
         let path = request.read_path()?;
         let method = if table.has_conditions { str::from_utf8(request.method()?).ok()? } else { "" };
 
         let is_override = |name: &[u8]| OVERRIDES.iter().any(|known| is_same_header(known, name));
         let has_override = table.has_conditions && request.headers().any(|(name, _)| is_override(name));
-        let found = table.find(method, &path, has_override);
+        let fate = Fate::decide(table, || request.host().unwrap_or_default(), method, &path, has_override);
         let may_depend_on_html = table.has_conditions && pool.settings.serves_files;
         let of_html = if may_depend_on_html { Some(table.find_for_html(method, &path)) } else { None };
 
         let position = |values: &PathValues| table.entries().position(|other| std::ptr::eq(other, values));
-        Some(Self {
+        let rules = Self {
             table: Arc::clone(table),
-            guard: position(found.guard)?,
-            entry: position(found.values)?,
+            guard: position(fate.found.guard)?,
+            entry: position(fate.found.values)?,
             html_entry: of_html.and_then(position),
             backend: None,
             authority: None,
             user: None,
             login: None,
             forwarding: None,
-        })
+        };
+        Some((rules, fate))
     }
 
     fn at(&self, entry: usize) -> &PathValues {
@@ -192,13 +199,20 @@ pub(crate) struct ResponseContext<'a> {
     pub(crate) fields: &'a [Field<'a>],
 }
 
-/// Applies the rules of the balancer in order, until one of them responds.
+/// Applies the rules of the balancer.
 #[inline]
 pub(crate) fn on_request(request: &RequestContext<'_>) -> Verdict {
-    ready_path::apply(request)?;
-    acme_challenge::apply(request)?;
-    misdirected::apply(request)?;
-    https_redirect::apply(request)
+    let Some(interception) = fate::intercept(request, request.head.method, request.target.path.target()) else {
+        return Verdict::Continue(());
+    };
+
+    match interception {
+        Interception::Readiness => ready_path::response(request.client).map_or(Verdict::Continue(()), Verdict::Break),
+        Interception::Challenge(token) => Verdict::Break(acme_challenge::response(request.client, token)),
+        Interception::Reserved => Verdict::Break(acme_challenge::reserved()),
+        Interception::Misdirected => Verdict::Break(OwnResponse::page(Page::Misdirected)),
+        Interception::Https => Verdict::Break(https_redirect::response(request)),
+    }
 }
 
 /// Whether [`on_route`] has anything to do: the application has rules, the request had rules when it was routed before,
@@ -208,7 +222,7 @@ pub(crate) fn are_needed(request: &Request, pool: &Pool) -> bool {
     pool.rules.is_some() || request.rules.is_some() || request.has_identity()
 }
 
-/// Applies the rules of an application in order, until one of them responds. They run each time a request is routed,
+/// Executes the steps of an application's rules, until one of them responds. They run each time a request is routed,
 /// and see its head as the client has sent it. Box the future, so that requests without rules need no memory for it.
 pub(crate) async fn on_route(
     client: &Client,
@@ -220,7 +234,7 @@ pub(crate) async fn on_route(
     auth::remove_identity(client, request);
 
     let forwarding = request.rules.as_mut().and_then(|earlier| earlier.forwarding.take());
-    let Some(rules) = AppRules::find(pool, request) else {
+    let (Some(table), Some((rules, fate))) = (&pool.rules, AppRules::decide(pool, request)) else {
         request.rules = None;
         // Fail if the application has rules but the request's head was freed, because the rules cannot check it.
         return if pool.rules.is_some() {
@@ -230,29 +244,38 @@ pub(crate) async fn on_route(
         };
     };
 
-    let earlier = request.rules.replace(Box::new(AppRules { forwarding, ..rules.clone() }));
-    let (user, login) = earlier.map_or((None, None), |earlier| (earlier.user, earlier.login));
+    let earlier = request.rules.replace(Box::new(AppRules { forwarding, ..rules }));
+    let (mut user, mut login) = earlier.map_or((None, None), |earlier| (earlier.user, earlier.login));
 
-    let found = Found { guard: rules.at(rules.guard), values: rules.values() };
-    let route = &RouteContext { client, pool, table: &rules.table, found, others };
+    let route = &RouteContext { client, pool, table, found: fate.found, others };
+    users::remove_forged_user(route, request);
 
-    canonical::apply(route, request)?;
-    clients::apply(route, request)?;
-    rate::apply(route, request)?;
-
-    let password = users::apply(route, request, user).await;
-    match &found.guard.auth {
-        // If some backends require a password (`users`) and others a login server (`auth`), either one admits the
-        // request.
-        Some(server) if found.guard.users.is_none() || password.is_break() => {
-            Box::pin(auth::apply(route, server, request, login)).await?;
+    for step in fate.steps() {
+        match step {
+            Step::Canonical(host) => canonical::apply(route, request, host)?,
+            Step::CheckClient(clients) => clients::apply(route, request, clients)?,
+            Step::LimitRate(limit) => rate::apply(route, request, limit)?,
+            Step::Login { users, server } => {
+                let password = match users {
+                    Some(users) => Some(users::apply(route, users, request, user.take()).await),
+                    None => None,
+                };
+                match (password, server) {
+                    (Some(Verdict::Continue(())), _) | (None, None) => {}
+                    (_, Some(server)) => Box::pin(auth::apply(route, server, request, login.take())).await?,
+                    (Some(refusal), None) => return refusal,
+                }
+            }
+            Step::Hide => respond::hide()?,
+            Step::Respond(fixed) => respond::apply(fixed)?,
+            Step::Redirect(redirect) => redirect::apply(request, redirect)?,
+            Step::LimitBody(limit) => max_body::apply(request, limit)?,
+            // The caller takes these steps once it has the body: see `cached::respond` and `retry::until_response`.
+            Step::Cache(_) | Step::Forward => {}
         }
-        _ => password?,
     }
 
-    respond::apply(route, request)?;
-    redirect::apply(route, request)?;
-    max_body::apply(route, request)
+    Verdict::Continue(())
 }
 
 /// Applies the rules that depend on the chosen backend. [`on_route`] must have run since the last attempt.

@@ -167,10 +167,10 @@ impl Tls {
         self.server.table().managed.thumbprint.as_deref().map(str::to_owned)
     }
 
-    /// Whether a CA's validation request for `host` is forwarded to the application: see
-    /// [`scrimp_model::certificate::Managed::passes`].
-    pub(super) fn passes_challenge(&self, host: &str, token: Option<&str>) -> bool {
-        self.server.table().managed.passes(host, token)
+    /// Whether this balancer responds to a CA's validation request for `host` itself: see
+    /// [`scrimp_model::certificate::Managed::reserves`].
+    pub(super) fn reserves_validation(&self, host: &str, token: Option<&str>) -> bool {
+        self.server.table().managed.reserves(host, token)
     }
 }
 

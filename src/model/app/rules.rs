@@ -11,17 +11,9 @@
 //! settings.rules.push(Rule { rate: Some("5/m".parse()?), ..Rule::new("/login".parse()?) });
 //! app.normalize();
 //! for RuleError { rule, key, message } in app.check() { ... }
-//!
-//! // A request. `HttpRoutes::route` has already rejected ambiguous paths.
-//! let Some(table) = &pool.rules else { return };
-//! table.canonical;
-//! let found = table.find(method, &path, has_override_header);
-//! found.guard.clients; found.values.rate; found.guard.users; found.guard.auth;
-//! found.respond(); found.values.redirect(&path); found.values.max_body;
-//! if backend.settings.strip_path { path.rest(&table.prefix) }
-//! let own = found.values.of_backend(Some(&backend.settings)); // `None` for the balancer's own pages
-//! own.request_headers; own.headers; own.timeout;
 //! ```
+//!
+//! [`fate`](crate::fate) turns the table into the steps for one request.
 
 mod cases;
 mod check;

@@ -57,6 +57,13 @@ impl Managed {
         self.passed.iter().any(|domain| domain.covers(&host)) && !token.is_some_and(is_own)
     }
 
+    /// Whether the balancer responds to a CA's validation request itself. With ACME it does, unless it
+    /// [passes](Self::passes) the request on.
+    #[must_use]
+    pub fn reserves(&self, host: &str, token: Option<&str>) -> bool {
+        self.thumbprint.is_some() && !self.passes(host, token)
+    }
+
     /// Returns a watch channel for a balancer that does not use ACME. Its value never changes.
     #[must_use]
     pub fn none() -> watch::Receiver<Arc<Self>> {

@@ -5,25 +5,23 @@ use scrimp_model::pool::PortRoutes;
 use crate::forward::route::Target;
 use crate::http::own_response::OwnResponse;
 use crate::http::page::Page;
-use crate::rules::{RequestContext, Verdict};
+use crate::rules::RequestContext;
 
-/// Redirects a request on port 80 that has no route there, or whose application must be reached over HTTPS. The status
-/// is 301 for GET and HEAD, and otherwise 308, with which the client keeps its method and body. If the request has no
-/// URL on port 443 either, the status is 404.
+/// Whether a request on port 80 has no route there, or its application must be reached over HTTPS.
 #[inline]
-pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
-    let https = &request.client.config.https;
+pub(super) fn is_needed(request: &RequestContext<'_>) -> bool {
     // Do not redirect if a trusted proxy has terminated TLS: the redirect would lead back to that proxy, in a loop.
-    if request.client.port != https.clear_port || !https.redirect || request.target.is_from_https {
-        return Verdict::Continue(());
+    if !request.client.config.https.redirect || request.target.is_from_https {
+        return false;
     }
+    matches!(request.pool, Err(Page::NoRoute)) || must_use_https(request)
+}
 
-    if !matches!(request.pool, Err(Page::NoRoute)) && !must_use_https(request) {
-        return Verdict::Continue(());
-    }
-
-    let Some(location) = location(request) else { return Verdict::Break(OwnResponse::page(Page::NoRoute)) };
-    Verdict::Break(OwnResponse::redirect(request.head.is_get_or_head(), "this host is served over HTTPS", location))
+/// Returns the redirect. The status is 301 for GET and HEAD, and otherwise 308, with which the client keeps its method
+/// and body. If the request has no URL on port 443, the status is 404.
+pub(super) fn response(request: &RequestContext<'_>) -> Box<OwnResponse> {
+    let Some(location) = location(request) else { return OwnResponse::page(Page::NoRoute) };
+    OwnResponse::redirect(request.head.is_get_or_head(), "this host is served over HTTPS", location)
 }
 
 /// Whether the request must be redirected to HTTPS: port 443 serves its host and path, with a certificate that every

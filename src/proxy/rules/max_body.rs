@@ -2,6 +2,7 @@
 //! when it exceeds the limit.
 
 use std::io;
+use std::num::NonZeroU64;
 use std::task::{Context, Poll};
 
 use crate::forward::attempt::AttemptError;
@@ -11,15 +12,12 @@ use crate::http::head::Length;
 use crate::http::own_response::OwnResponse;
 use crate::http::page::Page;
 use crate::http::request::Request;
-use crate::rules::{RouteContext, Verdict};
+use crate::rules::Verdict;
 
 /// Responds with status 413 if the body's declared length, or the part that is already buffered, exceeds `max-body`.
-pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
+pub(super) fn apply(request: &Request, limit: NonZeroU64) -> Verdict {
     let bytes = if let Length::Known(length) = request.length { length } else { request.buffered_bytes() };
-    match route.found.values.max_body {
-        Some(limit) if bytes > limit.get() => Verdict::Break(OwnResponse::page(Page::OverMaxBody)),
-        _ => Verdict::Continue(()),
-    }
+    if bytes > limit.get() { Verdict::Break(OwnResponse::page(Page::OverMaxBody)) } else { Verdict::Continue(()) }
 }
 
 /// The body filter that fails when a body of unknown length exceeds `max-body`. No byte above the limit gets through.

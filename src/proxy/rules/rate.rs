@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use scrimp_model::app::RateLimit;
 use scrimp_report::RuleStep;
 
 use crate::http::own_response::OwnResponse;
@@ -11,8 +12,7 @@ use crate::rules::{RouteContext, Verdict};
 
 /// Responds with status 429 if the client has exceeded the rate limit. A request counts once, however often it is
 /// routed.
-pub(super) fn apply(route: &RouteContext<'_>, request: &mut Request) -> Verdict {
-    let Some(limit) = &route.found.values.rate else { return Verdict::Continue(()) };
+pub(super) fn apply(route: &RouteContext<'_>, request: &mut Request, limit: &RateLimit) -> Verdict {
     if request.is_rate_counted {
         return Verdict::Continue(());
     }

@@ -1,26 +1,13 @@
 //! Serves the balancer's readiness check URL (the "ready path") on port 80, for any host and any client.
 
-use scrimp_model::ready_path;
 use scrimp_sys::watch::Watched as _;
 
+use crate::forward::client::Client;
 use crate::http::own_response::OwnResponse;
-use crate::rules::{RequestContext, Verdict};
 
-/// Responds to a request for the ready path with this balancer's readiness. The request is neither logged nor counted.
-#[inline]
-pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
-    if !ready_path::matches(request.target.path.target()) {
-        return Verdict::Continue(());
-    }
-    ready_response(request).map_or(Verdict::Continue(()), Verdict::Break)
-}
-
+/// Returns this balancer's readiness, or `None` if it does not know its name. The request is neither logged nor counted.
 #[cold]
-fn ready_response(RequestContext { client, head, .. }: &RequestContext<'_>) -> Option<Box<OwnResponse>> {
-    if client.port != client.config.https.clear_port || !head.is_get_or_head() {
-        return None;
-    }
-
+pub(super) fn response(client: &Client) -> Option<Box<OwnResponse>> {
     let is_ready = client.worker.shared.state.get().readiness.is_ready();
     let (status, body) = client.worker.with_pools(|pools| Some(pools.identity.as_ref()?.response(is_ready)))?;
 

@@ -1,7 +1,8 @@
 //! The key `strip-path`: the backend gets `/a.css` for `/static/a.css`, and its redirects get the prefix back.
 
+use scrimp_model::fate::{self, Stripped};
 use scrimp_model::name::PathPrefix;
-use scrimp_model::path::{RequestPath, UnclearPath};
+use scrimp_model::path::UnclearPath;
 use scrimp_report::RuleStep;
 
 use crate::http::head::{Field, raw_bytes};
@@ -22,21 +23,22 @@ fn prefix(rules: &AppRules) -> Option<&PathPrefix> {
     if is_stripped && !prefix.is_root() { Some(prefix) } else { None }
 }
 
-/// Removes the route's path prefix from the request's path. A GET or HEAD of the prefix itself gets a redirect that
-/// adds a slash, since relative links would otherwise lead out of the application. WebSocket requests are not
-/// redirected, because their clients do not follow redirects.
+/// Removes the route's path prefix from the request's path, or responds as [`fate::strip_path`] decides.
 pub(super) fn apply(request: &mut Request) -> Verdict {
     let Some(prefix) = request.rules.as_deref().and_then(prefix).cloned() else { return Verdict::Continue(()) };
     let Some(target) = request.read_path() else { return Verdict::Break(OwnResponse::page(Page::BadGateway)) };
 
-    if request.is_get_or_head() && !request.is_upgrade() && target.rest(&prefix) == Some("") {
-        let query = target.query().map_or_default(|query| format!("?{query}"));
-        let response = OwnResponse::redirect(true, "this path ends with a slash", format!("{prefix}/{query}"));
-        return Verdict::Break(response.by_step(RuleStep::StripPath));
-    }
-
-    let Ok(path) = strip(&target, &prefix) else {
-        return Verdict::Break(OwnResponse::page(Page::BadRequest(UnclearPath::REASON)).by_step(RuleStep::StripPath));
+    let may_redirect = request.is_get_or_head() && !request.is_upgrade();
+    let path = match fate::strip_path(&target, &prefix, may_redirect) {
+        Stripped::Path(path) => path,
+        Stripped::Redirect(location) => {
+            let response = OwnResponse::redirect(true, "this path ends with a slash", location);
+            return Verdict::Break(response.by_step(RuleStep::StripPath));
+        }
+        Stripped::Unclear => {
+            let response = OwnResponse::page(Page::BadRequest(UnclearPath::REASON));
+            return Verdict::Break(response.by_step(RuleStep::StripPath));
+        }
     };
     drop(target);
 
@@ -48,19 +50,6 @@ pub(super) fn apply(request: &mut Request) -> Verdict {
     let added = [(PREFIX_HEADER, prefix.as_str().as_bytes())];
     request.edit_head(&HeadEdit { path: Some(&path), removed: &[PREFIX_HEADER], added: &added, ..HeadEdit::default() });
     Verdict::Continue(())
-}
-
-/// Returns the path of `target` without `prefix` and without the query. Percent-escapes are kept, and the result begins
-/// with exactly one slash.
-///
-/// # Errors
-/// Fails if the path is not below `prefix`, or climbs out of it with `..`. For `/app/../app/x`, the backend would serve
-/// what clients know as `/app/app/x`.
-#[allow(unreachable_pub, reason = "the feature `testing` exports it for the fuzzer")]
-pub fn strip(target: &RequestPath<'_>, prefix: &PathPrefix) -> Result<String, UnclearPath> {
-    let rest = target.rest(prefix).ok_or(UnclearPath)?;
-    let path = format!("/{}", rest.trim_start_matches('/'));
-    if RequestPath::read(&path).resolved().is_empty() { Err(UnclearPath) } else { Ok(path) }
 }
 
 /// Adds the path prefix that `strip-path` removed from the request to the response's `Location` header. This applies

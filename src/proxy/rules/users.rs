@@ -2,7 +2,7 @@
 //! passwords.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use scrimp_model::app::User;
+use scrimp_model::app::{User, Users};
 use scrimp_report::RuleStep;
 
 use crate::http::own_response::OwnResponse;
@@ -17,18 +17,22 @@ const AUTHORIZATION: &str = "authorization";
 /// Maximum length of the encoded name and password. A name has at most 64 bytes, and bcrypt reads 72 of a password.
 const ENCODED_BYTES_MAX: usize = 1024;
 
+/// Removes the user header on a path without a password, if the application has `users` elsewhere. A trusted proxy may
+/// pass on a forged one from its client, and the application trusts it on all paths.
+pub(super) fn remove_forged_user(route: &RouteContext<'_>, request: &mut Request) {
+    if route.table.has_users && route.found.guard.users.is_none() {
+        request.remove_headers(&[USER_HEADER]);
+    }
+}
+
 /// Responds with status 401, unless the request has a user's valid password. The backend then gets the user's name in
 /// place of the password. `earlier` is the user who was already authenticated, if this request has been routed before.
-pub(super) async fn apply(route: &RouteContext<'_>, request: &mut Request, earlier: Option<User>) -> Verdict {
-    let Some(users) = &route.found.guard.users else {
-        // Remove the user header on unprotected paths too. A trusted proxy may pass on a forged one from its client,
-        // and the application trusts it on all paths.
-        if route.table.has_users {
-            request.remove_headers(&[USER_HEADER]);
-        }
-        return Verdict::Continue(());
-    };
-
+pub(super) async fn apply(
+    route: &RouteContext<'_>,
+    users: &Users,
+    request: &mut Request,
+    earlier: Option<User>,
+) -> Verdict {
     let user = match earlier.filter(|user| users.as_slice().contains(user)) {
         Some(user) => user,
         None => {

@@ -117,7 +117,9 @@ pub fn passes(bytes: &[u8]) -> bool {
     }
 
     let (prefix, sent) = if table.strip_path {
-        let Ok(path) = scrimp_proxy::strip_path(&RequestPath::read(target), &table.prefix) else { return false };
+        let Ok(path) = scrimp_model::fate::without_prefix(&RequestPath::read(target), &table.prefix) else {
+            return false;
+        };
         (table.prefix.as_str(), path)
     } else {
         ("", target.split('?').next().unwrap().to_owned())

@@ -172,6 +172,14 @@ pub struct RuleRedirect {
     pub to: Redirect,
 }
 
+impl RuleRedirect {
+    /// Returns the `Location` for a request. The request's query and percent escapes are preserved.
+    #[must_use]
+    pub fn location(&self, path: &RequestPath<'_>) -> String {
+        self.to.location(path.rest(&self.rule).unwrap_or_default(), path.query().unwrap_or_default())
+    }
+}
+
 /// The values that depend on the chosen backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BackendValues {
@@ -245,7 +253,7 @@ impl RuleTable {
         })
     }
 
-    /// Returns the values for a request whose target [`HttpRoutes::route`](crate::pool::HttpRoutes::route) has
+    /// Returns the values for a request whose target [`RouteTable::route`](crate::routing::RouteTable::route) has
     /// accepted. `has_override` is whether the request has a method override header, such as `X-HTTP-Method-Override`.
     #[must_use]
     pub fn find(&self, method: &str, path: &RequestPath<'_>, has_override: bool) -> Found<'_> {
@@ -433,12 +441,10 @@ fn overrides_method(query: &str) -> bool {
 }
 
 impl PathValues {
-    /// Returns the `Location` for a request, or `None` if it is not redirected. The request's query and percent escapes
-    /// are preserved.
+    /// Returns the `Location` for a request, or `None` if it is not redirected.
     #[must_use]
     pub fn redirect(&self, path: &RequestPath<'_>) -> Option<String> {
-        let RuleRedirect { rule, to } = self.redirect.as_ref()?;
-        Some(to.location(path.rest(rule).unwrap_or_default(), path.query().unwrap_or_default()))
+        self.redirect.as_ref().map(|redirect| redirect.location(path))
     }
 
     /// Whether servers could disagree on whether this entry matches, because they normalize the end of the path

@@ -2,6 +2,8 @@
 //!
 //! This module does no I/O.
 
+use scrimp_model::fate::is_allowed_method;
+
 use crate::http::page::Page;
 use crate::settings::Limits;
 
@@ -13,7 +15,7 @@ pub(crate) fn check_line(method: &str, target: &str, field_count: usize, limits:
     match method {
         _ if field_count > limits.header_fields => Err(Page::HeaderTooLarge),
         _ if method.len() > METHOD_BYTES_MAX => Err(Page::NotImplemented),
-        "CONNECT" | "TRACE" => Err(Page::MethodNotAllowed),
+        _ if !is_allowed_method(method) => Err(Page::MethodNotAllowed),
         _ if target.len() > limits.target_bytes => Err(Page::TargetTooLong),
         _ => Ok(()),
     }
