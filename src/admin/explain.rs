@@ -1,7 +1,8 @@
-//! Explains how a balancer would handle a request for a URL. To stay accurate, it calls the same functions as the
-//! proxy: `HttpRoutes::route` and [`Pools::redirects`].
+//! Explains how a balancer would handle a request for a URL. Like the proxy, it takes its decisions from
+//! [`scrimp_model::routing`] and [`scrimp_model::fate`].
 
 mod rules;
+mod verdict;
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,13 +12,16 @@ use http::Uri;
 use http::uri::InvalidUri;
 use scrimp_model::app::Transport;
 use scrimp_model::certificate;
+use scrimp_model::fate::Interception;
 use scrimp_model::member::{Member, Roster};
 use scrimp_model::name::{DomainPattern, HTTP_PORT, HTTPS_PORT, Hostname, Port};
-use scrimp_model::path::{RequestPath, merge_first_slashes};
+use scrimp_model::path::RequestPath;
 use scrimp_model::pool::{AutoHttps, Pool, Pools, PortRoutes, Refused, Route, TcpRoutes};
 use scrimp_model::redact;
+use scrimp_model::routing::RouteTable;
 use scrimp_report::{CertificateReport, CertificateState, ListenReport};
 use scrimp_sys::watch::Watched as _;
+pub use verdict::{Balancer, Verdict};
 
 use super::view::{AppView, BackendView, ExplainView};
 use super::{Sources, show};
@@ -43,6 +47,14 @@ impl Target {
     /// Returns the host as an exact domain, or `None` if it is not a valid host name.
     fn domain(&self) -> Option<DomainPattern> {
         self.host.parse::<Hostname>().ok().map(DomainPattern::Exact)
+    }
+
+    /// Returns the path and the query with which a balancer routes and forwards the request.
+    fn routed_path(&self, pools: &Pools) -> &str {
+        match pools.tcp_port_routes(self.port) {
+            Some(PortRoutes::Http(routes)) => routes.routed_target(&self.host, &self.path),
+            _ => &self.path,
+        }
     }
 }
 
@@ -87,7 +99,8 @@ impl FromStr for Target {
         };
 
         let path = url.path_and_query().map_or("/", |path| path.as_str());
-        Ok(Self { is_tls, host: host.to_owned(), port, path: path.to_owned() })
+        let slash = if path.starts_with('/') { "" } else { "/" };
+        Ok(Self { is_tls, host: host.to_owned(), port, path: format!("{slash}{path}") })
     }
 }
 
@@ -97,85 +110,23 @@ impl fmt::Display for Target {
     }
 }
 
-/// The way in which a balancer handles a request.
-#[derive(Debug, Clone)]
-pub enum Verdict {
-    /// The request is forwarded to a backend of this pool.
-    Pool(Arc<Pool>),
-    /// The client is redirected to the same URL with `https`.
-    Redirect,
-    /// The path is ambiguous: another server could read it as a path of another application. The client gets status
-    /// 400.
-    UnclearPath,
-    /// The port is open for HTTP, but nothing is served for this host and path: status 404.
-    NoRoute,
-    /// The port serves plain TCP, or is closed.
-    NoHttp,
-}
-
-/// Returns what a balancer with these pools does with a request for `target`. `serves_tls` says whether the balancer
-/// listens on port 443.
-#[must_use]
-pub fn decide(pools: &Pools, target: &Target, serves_tls: bool) -> Verdict {
-    let Some(PortRoutes::Http(routes)) = pools.tcp_port_routes(target.port) else { return Verdict::NoHttp };
-
-    if serves_tls
-        && target.port == HTTP_PORT
-        && pools.redirects(HTTP_PORT, HTTPS_PORT, &target.host, &RequestPath::read(&target.path))
-    {
-        return Verdict::Redirect;
-    }
-
-    // Treat `//a` as `/a` if the host has per-path rules, because the proxy does the same before it routes a request.
-    let has_rules = target.path.starts_with("//") && routes.has_path_rules(&target.host);
-    let path = if has_rules { merge_first_slashes(&target.path) } else { &target.path };
-    match routes.route(&target.host, &RequestPath::read(path)) {
-        Ok(Some(pool)) => Verdict::Pool(Arc::clone(pool)),
-        Ok(None) => Verdict::NoRoute,
-        Err(_) => Verdict::UnclearPath,
-    }
-}
-
 /// Creates the response to `GET /v1/explain`. Returns `None` on a backend, which has no routes.
 pub(super) fn explain(sources: &Sources, method: &str, target: &Target) -> Option<ExplainView> {
     let pools = sources.pools.as_ref()?.get();
     let roster = sources.roster.get();
     let certificates = show::certificates(sources).unwrap_or_default();
-    let serves_tls = serves_tls(sources);
+    let managed = sources.managed.get();
+    let balancer = Balancer {
+        certificates: &certificates,
+        serves_tls: serves_tls(sources),
+        opens_clear_port: opens_clear_port(sources),
+        ..Balancer::new(&pools, &managed)
+    };
 
-    let mut view = ExplainView { host: target.host.clone(), port: target.port.get(), ..ExplainView::default() };
-    match decide(&pools, target, serves_tls) {
-        Verdict::Pool(pool) => {
-            view.app = Some(pool.app.to_string());
-            view.summary = served(&pools, target, &pool);
-            view.backends = backends(&show::apps(sources).apps, &pools, target, &pool);
-
-            let next = next_backend(&pool);
-            view.notes.extend(match &pool.rules {
-                Some(table) => {
-                    rules::notes(&pools, &pool, table, method, target, merge_first_slashes(&target.path), next)
-                }
-                None => vec![next],
-            });
-
-            let path = RequestPath::read(&target.path);
-            if pool.all_backends().any(|backend| backend.settings.challenges(method, &path)) {
-                let note = "the setting `challenge` lets clients with a cookie go first while all backends are full";
-                view.notes.push(note.to_owned());
-            }
-        }
-        Verdict::Redirect => {
-            view.summary = format!("{target}: clients are sent to https://{}{}", target.host, target.path);
-        }
-        Verdict::UnclearPath => {
-            view.summary = format!(
-                "{target}: a request gets 400, because other servers could read this path as one of another application or rule"
-            );
-        }
-        Verdict::NoRoute | Verdict::NoHttp => {
-            view.summary = not_served(&pools, target, &certificates, serves_tls);
-            view.notes.extend(nearest(&pools, target));
-        }
+    let verdict = balancer.decide(method, target);
+    let mut view = describe(&balancer, method, target, &verdict);
+    if let Verdict::Pool(pool) = &verdict {
+        view.backends = backends(&show::apps(sources).apps, &pools, target, pool);
     }
 
     if let Some(listeners) = &sources.listeners {
@@ -186,6 +137,44 @@ pub(super) fn explain(sources: &Sources, method: &str, target: &Target) -> Optio
         view.notes.push(certificate(&certificates, &target.host));
     }
     Some(view)
+}
+
+/// Puts the verdict on a request into words. The result lists no backends.
+#[must_use]
+pub fn describe(balancer: &Balancer<'_>, method: &str, target: &Target, verdict: &Verdict<'_>) -> ExplainView {
+    let pools = balancer.pools;
+    let mut view = ExplainView { host: target.host.clone(), port: target.port.get(), ..ExplainView::default() };
+
+    view.summary = match verdict {
+        Verdict::Pool(pool) => {
+            view.app = Some(pool.app.to_string());
+            view.notes = rules::notes(pools, pool, method, target, next_backend(pool));
+            served(pools, target, pool)
+        }
+        Verdict::WrongMethod => format!("{target}: a request gets 405, because no balancer forwards {method}"),
+        Verdict::Intercepted(interception) => format!("{target}: {}", intercepted(pools, target, *interception)),
+        Verdict::UnclearPath => format!(
+            "{target}: a request gets 400, because other servers could read this path as one of another application or rule"
+        ),
+        Verdict::NoRoute | Verdict::NoHttp => {
+            view.notes.extend(nearest(pools, target));
+            not_served(pools, target, balancer.certificates, balancer.serves_tls)
+        }
+    };
+    view
+}
+
+/// Describes the response that the balancer sends itself.
+fn intercepted(pools: &Pools, target: &Target, interception: Interception<'_>) -> String {
+    match interception {
+        Interception::Readiness => "the balancer responds itself, with its readiness".to_owned(),
+        Interception::Challenge(_) => "the balancer responds itself, to a certificate authority's challenge".to_owned(),
+        Interception::Reserved => {
+            "a request gets 404, because this path is reserved for certificate authorities".to_owned()
+        }
+        Interception::Misdirected => "a request gets 421, because its connection is for another host".to_owned(),
+        Interception::Https => format!("clients are sent to https://{}{}", target.host, target.routed_path(pools)),
+    }
 }
 
 /// If this balancer could not open the target's port at some or all addresses, makes that error the main answer of the
@@ -213,27 +202,20 @@ fn serves_tls(sources: &Sources) -> bool {
     sources.listeners.as_ref().is_none_or(|listeners| listeners.get().iter().any(is_open))
 }
 
+/// Whether the proxy serves HTTP on port 80. It may do so without any route there, for redirects and ACME challenges.
+fn opens_clear_port(sources: &Sources) -> bool {
+    let is_http = |report: &ListenReport| report.port == HTTP_PORT && report.transport == Transport::Http;
+    sources.listeners.as_ref().is_some_and(|listeners| listeners.get().iter().any(is_http))
+}
+
 /// Returns the sentence that says which application serves `target`, and which route has matched.
 fn served(pools: &Pools, target: &Target, pool: &Arc<Pool>) -> String {
-    let host = target.domain();
-    let path = RequestPath::read(&target.path);
-    let matches = |route: &&Route| {
-        let has_host = |domain: &DomainPattern| host.as_ref().is_some_and(|host| domain.covers(host));
-        route.listen == target.port
-            && Arc::ptr_eq(&route.pool, pool)
-            && route.domain.as_ref().is_none_or(has_host)
-            && route.path.covers(path.resolved())
-    };
+    let mut routes = RouteTable::default();
+    for route in pools.routes.iter().filter(|route| route.listen == target.port && Arc::ptr_eq(&route.pool, pool)) {
+        routes.insert(route.domain.as_ref(), route.path.clone(), Arc::new(route));
+    }
 
-    // Rank the routes as `HttpRoutes` does: an exact name beats a wildcard, then the longer domain wins, and then the
-    // longer path.
-    let rank = |route: &&Route| {
-        let domain =
-            route.domain.as_ref().map(|domain| (matches!(domain, DomainPattern::Exact(_)), domain.to_string().len()));
-        (domain, route.path.as_str().len())
-    };
-
-    let Some(route) = pools.routes.iter().filter(matches).max_by_key(rank) else {
+    let Some(route) = routes.find(&target.host, RequestPath::read(&target.path).resolved()) else {
         return format!("{target} is served by {}", pool.app);
     };
 
@@ -300,6 +282,10 @@ fn not_served(pools: &Pools, target: &Target, certificates: &[CertificateReport]
 
     match pools.tcp_port_routes(*port) {
         _ if is_served_on_443 => format!("nothing is served for {host} at port 80, only at port 443 (https)"),
+        Some(PortRoutes::Http(_)) if pools.may_lack_routes => format!(
+            "nothing is served for {host}{path} at port {port}: a request gets 404, or 503 while this new balancer waits \
+             for the routes that others know"
+        ),
         Some(PortRoutes::Http(_)) => format!("nothing is served for {host}{path} at port {port}: a request gets 404"),
         Some(PortRoutes::Tcp(routes)) => explain_tcp(routes, target),
         _ => format!("no application is offered for port {port}"),

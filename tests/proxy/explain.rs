@@ -1,8 +1,9 @@
 //! `scrimp explain` agrees with the proxy: for random applications and requests, both find the same application.
 
 use fastrand::Rng;
-use scrimp_admin::explain::{Target, Verdict, decide};
+use scrimp_admin::explain::{Balancer, Target, Verdict};
 use scrimp_model::app::{App, AppState};
+use scrimp_model::certificate::Managed;
 use scrimp_model::name::Port;
 use support::{Message, Node, Origin, TestProxy, Wire, eventually, http_app};
 
@@ -61,14 +62,14 @@ fn random_app(random: &mut Rng, origins: &[Origin], ports: &[Port]) -> App {
 }
 
 /// Returns the status and the body that the proxy must respond with, according to `verdict`.
-fn expected(verdict: &Verdict) -> (u16, String) {
+fn expected(verdict: &Verdict<'_>) -> (u16, String) {
     match verdict {
         // The route of an application stays for a minute after its last backend has left.
         Verdict::Pool(pool) if pool.backends.is_empty() => (503, String::new()),
         Verdict::Pool(pool) => (200, pool.app.to_string()),
         Verdict::UnclearPath => (400, String::new()),
         Verdict::NoRoute => (404, String::new()),
-        Verdict::Redirect | Verdict::NoHttp => panic!("{verdict:?}"),
+        Verdict::WrongMethod | Verdict::Intercepted(_) | Verdict::NoHttp => panic!("{verdict:?}"),
     }
 }
 
@@ -112,7 +113,7 @@ fn explanation_agrees_with_the_proxy_in_random_cases() {
             let requests = (0..cases_per_round / 2).map(|_| (pick(&mut random, &HOSTS), pick(&mut random, &PATHS)));
             let wanted = |(host, path): &(&str, &str)| {
                 let target: Target = format!("http://{host}:{port}{path}").parse().unwrap();
-                expected(&decide(&pools, &target, true))
+                expected(&Balancer::new(&pools, &Managed::default()).decide("GET", &target))
             };
             // The proxy closes the connection after status 400, so each such request needs its own. The other requests
             // share connections.

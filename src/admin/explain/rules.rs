@@ -1,121 +1,154 @@
-//! Describes, for `scrimp explain`, how an application's settings affect a request for one URL, in the order in which
-//! the proxy applies them.
+//! Describes, for `scrimp explain`, the steps that an application's rules take for one request.
 
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Duration;
 
 use scrimp_model::app::{Case, FixedHeader, LoginServer, Place, RateLimit, RuleTable, without_ignored_parameters};
+use scrimp_model::fate::{self, Fate, Step, Stripped};
 use scrimp_model::path::RequestPath;
 use scrimp_model::pool::{Pool, Pools};
 
 use super::Target;
 
-/// Returns a sentence for each setting that applies to a request for `target`. `path` is the target's path as the proxy
-/// routes it. The first sentence is `next_backend`, unless a rule responds before the request reaches a backend.
-pub(super) fn notes(
-    pools: &Pools,
-    pool: &Pool,
-    rules: &RuleTable,
-    method: &str,
-    target: &Target,
-    path: &str,
-    next_backend: String,
-) -> Vec<String> {
-    let cached_target = without_ignored_parameters(path.as_bytes(), &pool.settings.cache_ignore);
-    let has_ignored_parameters = cached_target.len() < path.len();
+/// Returns a sentence for each setting that applies to a request for `target`. The first sentence is `next_backend`,
+/// unless a rule responds before the request reaches a backend.
+pub(super) fn notes(pools: &Pools, pool: &Pool, method: &str, target: &Target, next_backend: String) -> Vec<String> {
+    let path = &RequestPath::read(target.routed_path(pools));
 
-    let path = &RequestPath::read(path);
-    let found = rules.find(method, path, false);
-    let guard = found.guard;
-    let values = found.values;
-    let for_backend = values.of_backend(None);
-
-    let mut notes = Vec::new();
-    if !std::ptr::eq(values, &raw const rules.base) {
-        notes.push(format!("the rule for {}{} applies", values.path, conditions(&values.case)));
-    }
-
-    // Go through the settings in the proxy's order until one of them responds to the request itself, such as a
-    // redirect. `early_response` gets that setting's name and a description of its effect.
-    let mut add = |key: &str, text: String| notes.push(format!("the setting `{key}` {text}"));
-    let redirect = |key, location: &str| Some((key, format!("sends clients to {location}")));
-    let early_response = 'steps: {
-        if let Some(host) = rules.canonical.as_ref().filter(|host| host.as_str() != target.host) {
-            break 'steps redirect("canonical", host.as_str());
+    let mut notes = match &pool.rules {
+        Some(table) => {
+            let fate = Fate::decide(table, || &target.host, method, path, false);
+            Notes { pools, pool, table, method, path, fate, needs_login: false, sentences: Vec::new() }
+                .write(next_backend)
         }
-
-        if let Some(clients) = &guard.clients {
-            add("clients", format!("admits: {clients}; others get 403"));
-        }
-        if let Some(RateLimit { rate, burst, .. }) = &values.rate {
-            add("rate", format!("allows each client {rate} at each balancer, and {burst} at once; more get 429"));
-        }
-        if let Some(users) = &guard.users {
-            add("users", format!("asks for the password of: {users}; others get 401"));
-        }
-        if let Some(server) = &guard.auth {
-            add("auth", login(pools, server));
-        }
-
-        if rules.hides(path) {
-            break 'steps Some(("dotfiles", "responds with 404".to_owned()));
-        }
-        if let Some(response) = found.respond() {
-            break 'steps Some(("respond", format!("responds with {}", response.status())));
-        }
-        if let Some(location) = values.redirect(path) {
-            break 'steps redirect("redirect", &location);
-        }
-
-        if let Some(bytes) = values.max_body {
-            add("max-body", format!("allows {}; larger bodies get 413", size(bytes.get())));
-        }
-        if let Some(time) = values.cache {
-            let needs_login = guard.users.is_some() || guard.auth.is_some();
-            add("cache", cache(time, method, needs_login));
-
-            let may_be_anonymous = !needs_login && matches!(method, "GET" | "HEAD");
-            if may_be_anonymous && has_ignored_parameters {
-                let cached_target = String::from_utf8_lossy(&cached_target);
-                add("cache-ignore", format!("shortens an anonymous request to {cached_target}"));
-            }
-        }
-
-        if rules.strip_path
-            && let Some(rest) = path.rest(&rules.prefix)
-        {
-            if rest.is_empty() && matches!(method, "GET" | "HEAD") {
-                let query = path.query().map_or_default(|query| format!("?{query}"));
-                break 'steps redirect("strip-path", &format!("{}/{query}", rules.prefix));
-            }
-            let rest = rest.trim_start_matches('/');
-            add("strip-path", format!("removes {}, so a backend gets /{rest}", rules.prefix));
-        }
-
-        for header in for_backend.request_headers.as_slice() {
-            add("request-headers", header_change(header, false));
-        }
-        if let Some(timeout) = for_backend.timeout {
-            add("response-timeout", format!("gives a backend {}", humantime::format_duration(timeout)));
-        }
-        None
+        None => vec![next_backend],
     };
 
-    if let Some((key, effect)) = &early_response {
-        add(key, format!("{effect}, so no backend gets this request"));
+    if pool.all_backends().any(|backend| backend.settings.challenges(method, path)) {
+        notes
+            .push("the setting `challenge` lets clients with a cookie go first while all backends are full".to_owned());
     }
-    for header in for_backend.headers.as_slice() {
-        if !header.is_added() || !header.value().is_empty() {
-            add("headers", header_change(header, true));
+    notes
+}
+
+/// The sentences about one request to an application with rules.
+struct Notes<'a> {
+    pools: &'a Pools,
+    pool: &'a Pool,
+    table: &'a RuleTable,
+    method: &'a str,
+    path: &'a RequestPath<'a>,
+    fate: Fate<'a>,
+    /// Whether one of the steps so far requires a login.
+    needs_login: bool,
+    sentences: Vec<String>,
+}
+
+impl Notes<'_> {
+    fn write(mut self, next_backend: String) -> Vec<String> {
+        let values = self.fate.found.values;
+        if !std::ptr::eq(values, &raw const self.table.base) {
+            self.sentences.push(format!("the rule for {}{} applies", values.path, conditions(&values.case)));
+        }
+
+        let reaches_backend = self.fate.steps().try_for_each(|step| self.add_step(step)).is_continue();
+        if reaches_backend {
+            self.sentences.insert(0, next_backend);
+        }
+
+        for header in values.of_backend(None).headers.as_slice() {
+            if !header.is_added() || !header.value().is_empty() {
+                self.add("headers", &header_change(header, true));
+            }
+        }
+        if !self.table.differences.is_empty() {
+            self.sentences.push(format!("the backends of this route differ in {}", self.table.differences.join(", ")));
+        }
+        self.sentences
+    }
+
+    /// Describes a step. Breaks if it responds to every client.
+    fn add_step(&mut self, step: Step<'_>) -> ControlFlow<()> {
+        match step {
+            Step::Canonical(host) => self.redirect("canonical", host.as_str())?,
+            Step::CheckClient(clients) => self.add("clients", &format!("admits: {clients}; others get 403")),
+            Step::LimitRate(RateLimit { rate, burst, .. }) => {
+                let effect = format!("allows each client {rate} at each balancer, and {burst} at once; more get 429");
+                self.add("rate", &effect);
+            }
+            Step::Login { users, server } => {
+                self.needs_login = true;
+                if let Some(users) = users {
+                    self.add("users", &format!("asks for the password of: {users}; others get 401"));
+                }
+                if let Some(server) = server {
+                    self.add("auth", &login(self.pools, server));
+                }
+            }
+            Step::Hide => self.respond("dotfiles", "responds with 404")?,
+            Step::Respond(fixed) => self.respond("respond", &format!("responds with {}", fixed.status()))?,
+            Step::Redirect(redirect) => self.redirect("redirect", &redirect.location(self.path))?,
+            Step::LimitBody(bytes) => {
+                self.add("max-body", &format!("allows {}; larger bodies get 413", size(bytes.get())));
+            }
+            Step::Cache(time) => self.add_cache(time),
+            Step::Forward => self.add_forward()?,
+        }
+        Continue(())
+    }
+
+    fn add_cache(&mut self, time: Duration) {
+        self.add("cache", &cache(time, self.method, self.needs_login));
+
+        let target = self.path.target();
+        let cached_target = without_ignored_parameters(target.as_bytes(), &self.pool.settings.cache_ignore);
+        let may_be_anonymous = !self.needs_login && self.is_get_or_head();
+        if may_be_anonymous && cached_target.len() < target.len() {
+            let cached_target = String::from_utf8_lossy(&cached_target);
+            self.add("cache-ignore", &format!("shortens an anonymous request to {cached_target}"));
         }
     }
 
-    if early_response.is_none() {
-        notes.insert(0, next_backend);
+    /// Describes the settings that depend on the backend, with the values of most backends.
+    fn add_forward(&mut self) -> ControlFlow<()> {
+        if self.table.strip_path {
+            let prefix = &self.table.prefix;
+            match fate::strip_path(self.path, prefix, self.is_get_or_head()) {
+                Stripped::Path(path) => self.add("strip-path", &format!("removes {prefix}, so a backend gets {path}")),
+                Stripped::Redirect(location) => self.redirect("strip-path", &location)?,
+                Stripped::Unclear => {
+                    self.respond("strip-path", &format!("responds with 400 to a path that leaves {prefix}"))?;
+                }
+            }
+        }
+
+        let values = self.fate.found.values.of_backend(None);
+        for header in values.request_headers.as_slice() {
+            self.add("request-headers", &header_change(header, false));
+        }
+        if let Some(timeout) = values.timeout {
+            self.add("response-timeout", &format!("gives a backend {}", humantime::format_duration(timeout)));
+        }
+        Continue(())
     }
-    if !rules.differences.is_empty() {
-        notes.push(format!("the backends of this route differ in {}", rules.differences.join(", ")));
+
+    fn add(&mut self, key: &str, effect: &str) {
+        self.sentences.push(format!("the setting `{key}` {effect}"));
     }
-    notes
+
+    /// Describes a setting that ends the request.
+    fn respond(&mut self, key: &str, effect: &str) -> ControlFlow<()> {
+        self.add(key, &format!("{effect}, so no backend gets this request"));
+        Break(())
+    }
+
+    fn redirect(&mut self, key: &str, location: &str) -> ControlFlow<()> {
+        self.respond(key, &format!("sends clients to {location}"))
+    }
+
+    fn is_get_or_head(&self) -> bool {
+        matches!(self.method, "GET" | "HEAD")
+    }
 }
 
 fn cache(time: Duration, method: &str, needs_login: bool) -> String {
