@@ -1,23 +1,29 @@
 //! Follows a visitor's way through one version of a site, for the smoke test of a deploy. This module does no I/O.
 //!
-//! A new version must be tested before any balancer knows it. So a [`Visit`] applies the site's settings itself, in the
-//! order of a balancer, and tells its caller which request to send to which application. It skips the steps that depend
-//! on who the visitor is: `clients`, `rate`, `users` and `auth`.
+//! A new version must be tested before any balancer knows it. So a [`Visit`] follows the steps of
+//! [`scrimp_model::fate`] itself, and tells its caller which request to send to which application. It skips the steps
+//! that depend on who the visitor is: `clients`, `rate`, `users` and `auth`. It also skips the balancer's own paths, such
+//! as the ready path: they depend on a balancer's state, and no deploy changes them.
 //!
 //! A redirect to another machine's route leaves the site, and one to a path that no machine serves counts as 404. A
 //! visit follows no redirect from a public page to a protected path of another application.
 
+mod routes;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_model::app::{App, FixedHeader, Protocol, RuleTable, Transport};
-use scrimp_model::name::{AppName, DomainPattern, HTTP_PORT, HTTPS_PORT, PathPrefix, Port};
+use scrimp_model::fate::{self, Fate, Step, Stripped};
+use scrimp_model::name::{AppName, DomainPattern, HTTP_PORT, HTTPS_PORT, Hostname, PathPrefix, Port};
 use scrimp_model::path::RequestPath;
 use scrimp_model::rollout::{PlainHost, RemoteRoute, Survey, WorkingPage};
+use scrimp_model::routing::Destination as _;
 use scrimp_model::smoke::{Page, PageResult, SMOKE_TIMEOUT, Scheme};
 use url::{Position, Url};
+
+use self::routes::Routes;
 
 /// Maximum number of redirects in one visit, as in browsers (Fetch Standard, "HTTP-redirect fetch").
 const REDIRECTS_MAX: usize = 20;
@@ -38,9 +44,6 @@ pub struct Site {
     /// What other machines serve in the site's domains.
     pub survey: Survey,
 }
-
-/// How well a route matches a request: the rank of its domain, and then the length of its path. The highest wins.
-type Rank = (usize, usize);
 
 /// Where a visitor's connection arrives.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,27 +75,29 @@ pub struct Address {
 }
 
 impl Address {
-    /// Ranks the best domain of `app` for this address. Returns `None` if the application is at another port or host.
-    fn rank_app(&self, app: &App) -> Option<usize> {
-        if app.protocol.transport() != Transport::Http || Entrance::of(app) != self.entrance {
-            return None;
-        }
-        self.rank_domains(if app.is_internal() { &[] } else { &app.domains })
+    /// Creates the address of `path` at `host`, on the port of `app`.
+    #[must_use]
+    pub fn new(app: &App, host: Option<String>, path: String) -> Self {
+        Self { entrance: Entrance::of(app), host, path }
     }
 
-    /// Ranks the best of `domains` that covers the host, or returns `None` if none does. As on a balancer, an exact
-    /// domain wins over a wildcard, and a wildcard over an empty list, which takes any host.
-    fn rank_domains(&self, domains: &[DomainPattern]) -> Option<usize> {
-        if domains.is_empty() {
-            return Some(0);
+    /// Returns the host, unless it is missing or no valid name.
+    fn hostname(&self) -> Option<Hostname> {
+        self.host.as_ref()?.parse().ok()
+    }
+
+    /// Returns the domains of `app` that cover the host, with `None` for any host. The list is empty if the application
+    /// is at another port or host.
+    fn domains_of<'a>(&self, app: &'a App) -> Vec<Option<&'a DomainPattern>> {
+        if app.protocol.transport() != Transport::Http || Entrance::of(app) != self.entrance {
+            return Vec::new();
+        }
+        if app.is_internal() || app.domains.is_empty() {
+            return vec![None];
         }
 
-        let host: DomainPattern = self.host.as_ref()?.parse().ok()?;
-        let rank = |domain: &DomainPattern| match domain {
-            DomainPattern::Exact(_) => usize::MAX,
-            DomainPattern::Wildcard(parent) => parent.as_str().len(),
-        };
-        domains.iter().filter(|domain| domain.covers(&host)).map(rank).max()
+        let Some(host) = self.hostname().map(DomainPattern::Exact) else { return Vec::new() };
+        app.domains.iter().filter(|domain| domain.covers(&host)).map(Some).collect()
     }
 }
 
@@ -136,14 +141,10 @@ impl Site {
 
     fn compare_page(&self, app: &App, page: &Page, old: &Self) -> Vec<Comparison> {
         let old_app = old.apps.iter().find(|old| old.name == app.name);
-        let address = |app: &App, host: &Option<String>| Address {
-            entrance: Entrance::of(app),
-            host: host.clone(),
-            path: page.path.clone(),
-        };
+        let address = |app: &App, host: &Option<String>| Address::new(app, host.clone(), page.path.clone());
         let in_old = |host: &Option<String>| {
             let address = address(old_app.unwrap_or(app), host);
-            old.route(&address).is_some().then_some(address)
+            old.app_at(&address).is_some().then_some(address)
         };
         let comparison = |host: &Option<String>, old: Option<Address>| Comparison {
             app: app.clone(),
@@ -154,7 +155,7 @@ impl Site {
 
         // Find the hosts at which visitors get the page now, and still get it from this application afterwards.
         let is_kept = |host: &Option<String>| {
-            in_old(host).is_some() && self.route(&address(app, host)).is_some_and(|(own, _)| own.name == app.name)
+            in_old(host).is_some() && self.app_at(&address(app, host)).is_some_and(|own| own.name == app.name)
         };
         let main_host = app.probe_host();
         let old_domains = old.apps.iter().flat_map(|old| &old.domains).map(|domain| Some(domain.probe_host()));
@@ -180,37 +181,10 @@ impl Site {
         comparisons
     }
 
-    /// Returns the application of this site that gets a request, and the path prefix of its route. Returns `None` if
-    /// there is no route, or if the best one belongs to another site.
-    fn route(&self, address: &Address) -> Option<(&App, &PathPrefix)> {
-        let (rank, app, prefix) = self.best_local_route(address)?;
-
-        // A remote route of the same rank is the same route, which this machine serves too.
-        let is_shadowed = self.best_remote_rank(address).is_some_and(|remote| remote > rank);
-        let is_own = self.apps.iter().any(|own| own.name == app.name);
-        (is_own && !is_shadowed).then_some((app, prefix))
-    }
-
-    /// Returns the best route for `address` among all applications of this machine.
-    fn best_local_route(&self, address: &Address) -> Option<(Rank, &App, &PathPrefix)> {
-        let path = RequestPath::read(address.path.as_str());
-        let mut routes = Vec::new();
-        for app in self.neighbours.iter().chain(&self.apps) {
-            if let Some(domain_rank) = address.rank_app(app) {
-                let prefixes = app.paths.iter().filter(|prefix| prefix.covers(path.resolved()));
-                routes.extend(prefixes.map(|prefix| ((domain_rank, prefix.as_str().len()), app, prefix)));
-            }
-        }
-        routes.into_iter().max_by_key(|(rank, ..)| *rank)
-    }
-
-    /// Returns the rank of the best known route for `address` on other machines.
-    fn best_remote_rank(&self, address: &Address) -> Option<Rank> {
-        let rank = |route: &RemoteRoute| {
-            let domain_rank = address.rank_domains(route.domain.as_slice())?;
-            Some((domain_rank, route.path.as_str().len()))
-        };
-        self.remote_routes_at(address).filter_map(rank).max()
+    /// Returns the application of this site that gets a request. Returns `None` if there is no route, or if the best one
+    /// belongs to another site.
+    fn app_at(&self, address: &Address) -> Option<&App> {
+        Routes::new(self, address).own().map(|(app, _)| app)
     }
 
     /// Returns the known routes of other machines that cover the port and the path of `address`, at any domain.
@@ -223,25 +197,25 @@ impl Site {
 
     /// Returns the scheme with which visitors request `address`. That is HTTPS, unless it is known to be missing.
     fn scheme(&self, address: &Address) -> Scheme {
-        let Some((app, _)) = self.route(address) else { return Scheme::Https };
-        let is_listed = |plain: &PlainHost| {
-            // A wildcard says nothing about a host that the application also has as an exact domain.
-            let is_best_domain = || address.rank_domains(plain.domain.as_slice()) == address.rank_app(app);
-            plain.app == app.name && (plain.domain.is_none() || is_best_domain())
-        };
+        let routes = Routes::new(self, address);
+        let Some((app, route)) = routes.own() else { return Scheme::Https };
 
+        // A wildcard says nothing about a host that the application also has as an exact domain.
+        let is_listed = |plain: &PlainHost| {
+            plain.app == app.name && (plain.domain.is_none() || plain.domain.as_ref() == route.domain)
+        };
         let is_plain = app.is_internal() || self.survey.surroundings.plain_hosts.iter().flatten().any(is_listed);
         if is_plain && app.listen != HTTPS_PORT { Scheme::Http } else { Scheme::Https }
     }
 
     /// Whether it is certain that no machine has a route for `address`.
     fn is_unserved(&self, address: &Address) -> bool {
-        let is_surveyed = self.survey.apps.iter().any(|app| !app.is_internal() && address.rank_app(app).is_some());
+        let is_surveyed = self.survey.apps.iter().any(|app| !app.is_internal() && !address.domains_of(app).is_empty());
         if !is_surveyed || self.survey.surroundings.routes.is_none() {
             return false;
         }
         if address.host.is_some() {
-            return self.best_local_route(address).is_none() && self.best_remote_rank(address).is_none();
+            return Routes::new(self, address).best().is_none();
         }
 
         // Visitors may reach a site without domains by any host, so a route at any domain may serve them.
@@ -372,44 +346,55 @@ impl<'a> Visit<'a> {
 
     /// Applies the site's settings to the current address, and follows the redirects that a balancer would send itself.
     pub fn step(&mut self) -> VisitStep {
-        let Some((app, prefix)) = self.site.route(&self.address) else {
-            return done(if self.site.is_unserved(&self.address) { 404 } else { self.status });
-        };
         let address = self.address.clone();
-        let path = RequestPath::read(address.path.as_str());
-        let mut request = Request {
+        let routes = Routes::new(self.site, &address);
+        let Some((app, route)) = routes.own() else {
+            return done(if self.site.is_unserved(&address) { 404 } else { self.status });
+        };
+        let Ok(path) = routes.routed_path() else { return done(400) };
+
+        let request = Request {
             app: app.name.clone(),
             protocol: app.protocol,
             scheme: self.site.scheme(&address),
             host: address.host.clone(),
-            target: address.path.clone(),
+            target: path.target().to_owned(),
             headers: self.cookie_header().into_iter().collect(),
             timeout: SMOKE_TIMEOUT,
         };
 
         self.rewrite = Rewrite::default();
-        let settings = [Arc::clone(&app.settings)];
-        let Some(table) = RuleTable::merge(prefix, &settings, &settings) else { return self.send(request, false) };
-
-        if let Some(canonical) = &table.canonical
-            && address.host.as_deref() != Some(canonical.as_str())
-        {
-            return self.respond(301, Some(format!("//{canonical}{}", address.path)));
+        match route.rules() {
+            Some(table) => self.follow_rules(app, table, &path, request),
+            None => self.send(request, false),
         }
+    }
 
-        let found = table.find("GET", &path, false);
-        let values = found.values.of_backend(None);
+    /// Follows the steps that the rules of `app` take for `request`.
+    fn follow_rules(
+        &mut self,
+        app: &App,
+        table: &RuleTable,
+        path: &RequestPath<'_>,
+        mut request: Request,
+    ) -> VisitStep {
+        let fate = Fate::decide(table, || request.host.as_deref().unwrap_or_default(), "GET", path, false);
+        let values = fate.found.values.of_backend(None);
         let is_location = |header: &&FixedHeader| header.lower_name() == "location";
         self.rewrite.fixed = values.headers.as_slice().iter().find(is_location).map(|header| header.value().to_owned());
 
-        if table.hides(&path) {
-            return done(404);
-        }
-        if let Some(fixed) = found.respond() {
-            return self.respond(fixed.status(), None);
-        }
-        if let Some(location) = found.values.redirect(&path) {
-            return self.respond(301, Some(location));
+        let mut is_protected = false;
+        for step in fate.steps() {
+            match step {
+                Step::Canonical(host) => return self.respond(301, Some(format!("//{host}{}", path.target()))),
+                Step::CheckClient(_) | Step::Login { .. } => is_protected = true,
+                Step::Hide => return done(404),
+                Step::Respond(fixed) => return self.respond(fixed.status(), None),
+                Step::Redirect(redirect) => return self.respond(301, Some(redirect.location(path))),
+                // The request is not counted, has no body, and must reach the program.
+                Step::LimitRate(_) | Step::LimitBody(_) | Step::Cache(_) => {}
+                Step::Forward => break,
+            }
         }
 
         let headers = values.request_headers.as_slice().iter();
@@ -417,19 +402,17 @@ impl<'a> Visit<'a> {
         request.timeout = values.timeout.unwrap_or(SMOKE_TIMEOUT);
 
         if table.strip_path && !table.prefix.is_root() {
-            let rest = path.rest(&table.prefix).unwrap_or_default();
             let query = path.query().map_or_default(|query| format!("?{query}"));
-            if rest.is_empty() {
-                return self.respond(301, Some(format!("{}/{query}", table.prefix)));
-            }
-
-            request.target = format!("/{}{query}", rest.trim_start_matches('/'));
+            request.target = match fate::strip_path(path, &table.prefix, true) {
+                Stripped::Path(path) => format!("{path}{query}"),
+                Stripped::Redirect(location) => return self.respond(301, Some(location)),
+                Stripped::Unclear => return done(400),
+            };
             request.headers.push(("x-forwarded-prefix".to_owned(), table.prefix.to_string()));
             self.rewrite.prefix = (!app.settings.keeps_location).then(|| table.prefix.clone());
         }
 
-        let guard = found.guard;
-        self.send(request, guard.clients.is_some() || guard.users.is_some() || guard.auth.is_some())
+        self.send(request, is_protected)
     }
 
     /// Returns the step that sends `request`. Ends the visit instead if a public page of one application has redirected

@@ -84,6 +84,8 @@ fn settings_apply_as_on_a_balancer() {
     for (apps, url, expected) in [
         ("domain=a.test domain=b.test canonical=b.test", "a.test/x?y", "shop b.test/x?y, returns 200"),
         ("domain=a.test path=/api strip-path=true", "a.test/api", "shop a.test/, returns 200"),
+        ("domain=a.test path=/api strip-path=true", "a.test/api/../api/x", "returns 400"),
+        ("domain=a.test; name=api domain=a.test path=/api", "a.test/%61pi", "returns 400"),
         ("domain=a.test rule=/x redirect=/y", "a.test/x", "shop a.test/y, returns 200"),
         ("domain=a.test rule=/x redirect=/y header=Location:/x", "a.test/x", "shop a.test/y, returns 200"),
         ("domain=a.test rule=/x respond=503", "a.test/x", "returns 503"),
