@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use scrimp_model::app::{App, AppSettings, Clients, FixedResponse, Protocol, Rule, RuleTable, Switch};
+use scrimp_model::fate::{Fate, Step};
 use scrimp_model::name::{DomainPattern, HTTP_PORT, PathPrefix};
 use scrimp_model::path::RequestPath;
 
@@ -66,24 +67,32 @@ impl Draft {
         self.target.upstream.serves_files()
     }
 
-    /// Returns how scrimp would handle a request that is routed to this application. It mirrors the logic of
-    /// `proxy/rules.rs`.
+    /// Returns how scrimp would handle a request that is routed to this application.
     pub(super) fn handle(&self, probe: &Probe) -> Handling {
         let path = RequestPath::read(&probe.path);
-        let found = self.table.as_ref().map(|table| table.find(&probe.method, &path, false));
+        let fate = self.table.as_ref().map(|table| Fate::decide(table, || "", &probe.method, &path, false));
         let line = self.line.clone();
-        let keys = Keys::of(&self.settings, found);
+        let keys = Keys::of(&self.settings, fate.map(|fate| fate.found));
 
-        if self.table.as_ref().is_some_and(|table| table.hides(&path)) {
-            return Handling::respond(line, 404, "", keys);
+        for step in fate.into_iter().flat_map(Fate::steps) {
+            let action = match step {
+                Step::Hide => return Handling::respond(line, 404, "", keys),
+                Step::Respond(response) => Action::Respond(response.clone()),
+                Step::Redirect(redirect) => Action::Redirect(301, redirect.location(&path)),
+                // A probe has no host, client or body. `keys` has the values to compare.
+                Step::Canonical(_)
+                | Step::CheckClient(_)
+                | Step::LimitRate(_)
+                | Step::Login { .. }
+                | Step::LimitBody(_)
+                | Step::Cache(_) => continue,
+                Step::Forward => break,
+            };
+            return Handling { line, action, keys };
         }
 
         let lacks_slash = self.settings.strip_path && probe.path == self.target.stripped;
-        let action = if let Some(response) = found.and_then(|found| found.respond()) {
-            Action::Respond(response.clone())
-        } else if let Some(to) = found.and_then(|found| found.values.redirect(&path)) {
-            Action::Redirect(301, to)
-        } else if lacks_slash {
+        let action = if lacks_slash {
             // With `strip-path`, a request for the bare prefix, such as `/app`, is redirected to `/app/` if it is a GET
             // or HEAD, and otherwise forwarded. Model only the redirect here: `Self::exposes` checks whether the
             // forwarded methods bypass an access restriction.
