@@ -2,6 +2,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 mod explain;
+mod fate;
 mod grpc;
 mod guards;
 mod http1;

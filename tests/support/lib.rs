@@ -59,7 +59,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{LazyLock, Mutex};
 
 pub use origin::{Origin, echo};
-pub use proxy::{Node, TestProxy, app, http_app, tcp_app, with_policy};
+pub use proxy::{Node, TestProxy, app, http_app, roster, tcp_app, with_policy};
 pub use running::Running;
 pub use scrimp_model::testing::{quick_or_usual, short_or_full, test_seed};
 pub use site::Site;

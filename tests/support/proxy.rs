@@ -71,7 +71,7 @@ impl Node {
 }
 
 /// Returns the roster of a balancer that knows these backends.
-pub(crate) fn roster(nodes: &[Node]) -> Roster {
+pub fn roster(nodes: &[Node]) -> Roster {
     // Give the balancer a loopback address, because it would otherwise ignore backends on loopback. No backend has this
     // particular address.
     let me = Member {
