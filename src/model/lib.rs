@@ -4,6 +4,7 @@
 //! - [`member`]: the members of the cluster (the roster).
 //! - [`deploy`]: the reports that a backend sends to the cluster about `scrimp restart`.
 //! - [`standby`]: a balancer's choice of a database's primary, and what a machine makes of it.
+//! - [`routing`] and [`fate`]: which route gets an HTTP request, and what happens to it there.
 //! - [`smoke`]: the requests of a smoke test.
 //! - [`name`] and [`mod@path`]: validated names, and the normalization of request paths.
 //! - [`certificate`] and [`document`]: TLS certificates, and the documents in which balancers exchange them.
@@ -46,6 +47,7 @@ pub mod distance;
 pub mod document;
 mod failure;
 pub mod fair_table;
+pub mod fate;
 pub mod invitation;
 pub mod key;
 pub mod member;
@@ -58,6 +60,7 @@ pub mod proxy_settings;
 pub mod ready_path;
 pub mod redact;
 pub mod rollout;
+pub mod routing;
 pub mod section;
 pub mod share;
 pub mod shared_settings;

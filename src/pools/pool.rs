@@ -111,7 +111,7 @@ pub use pace::OfferPace;
 pub use paths::{Addresses, Path};
 pub use primary::{Database, Elections, Votes, WaitingOffer};
 pub use protected::Protections;
-pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
+pub use routes::{HttpRoutes, PortRoutes, Route, TcpRoutes};
 use scrimp_model::alert::Awaited;
 use scrimp_model::app::{App, AppKey, AppSettings, AppState, IpProtocol, RuleTable, Transport};
 use scrimp_model::closed_id::ClosedId;
