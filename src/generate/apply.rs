@@ -527,7 +527,7 @@ impl Apply {
         // success.
         self.in_use = false;
 
-        let _marker = Marker::announce_reload(&self.target.path, text).await;
+        let marker = Marker::announce_reload(&self.target.path, text).await;
         let mut workers = self.current_workers();
         match &self.reload {
             Some(words) => program::run(words).await.map(|_| ()).map_err(|error| self.reload_error(&error))?,
@@ -544,6 +544,8 @@ impl Apply {
                 tokio::time::sleep(HAPROXY_GRACE).await;
                 workers.check_are_replaced().map_err(Error::Reload)?;
             }
+        } else if let Some(marker) = marker {
+            marker.outlast_reload().await;
         }
         Ok(())
     }

@@ -7,8 +7,10 @@ use std::time::Instant;
 
 use scrimp_model::Failure;
 use scrimp_model::name::AppName;
+use scrimp_model::tunnel::is_alias;
 use scrimp_pools::pool::{AutoHttps, Pools, Route};
 use scrimp_report::{OfferProblem, UnservedRoute, Verdict};
+use scrimp_sys::users;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, oneshot};
 
@@ -133,6 +135,10 @@ impl Run {
             return Some(refuses(&closed));
         }
 
+        if let Some(refused) = self.find_refused_workers(&routes, &next) {
+            return Some(refuses(&refused));
+        }
+
         let rendered = match self.preview(next, managed).await {
             Ok(rendered) => rendered,
             Err(error) => return Some(cannot_load(&error.failure())),
@@ -158,6 +164,21 @@ impl Run {
         }
 
         self.find_taken_port(&routes, pools).await.as_ref().map(refuses)
+    }
+
+    /// Returns one of `routes` that takes the tunnel in `pools`, if the tunnel would refuse the running workers.
+    fn find_refused_workers(&self, routes: &[Route], pools: &Pools) -> Option<UnservedRoute> {
+        let is_tunnelled =
+            |route: &&Route| pools.endpoints.keys().any(|(app, address)| *app == route.pool.app && is_alias(*address));
+        let route = routes.iter().find(is_tunnelled)?;
+
+        let program = self.generator.apply.program();
+        let user = program.refused_user(self.generator.admitted_user)?;
+        let cause = Failure::new(
+            format!("the tunnel does not admit the user {}, who runs {}", users::name_of(user), program.name()),
+            format!("set user = \"{user}\" in [lb.generate] on that balancer, and run `scrimp reload`"),
+        );
+        Some(unserved(route, cause))
     }
 
     /// Renders the file for `pools` on a blocking thread.

@@ -209,6 +209,8 @@ pub struct Generator {
     /// Whether other members are known to have offered applications before scrimp was restarted. If not, and service
     /// discovery supplies the backends, the first configuration file is written without waiting for members to join.
     pub expects_members: bool,
+    /// The user of the workers that the tunnel admits.
+    admitted_user: Option<u32>,
     dry_runs: DryRuns,
 }
 
@@ -356,6 +358,7 @@ impl Generator {
             counters,
             files_hash: hash_files(&config),
             expects_members: true,
+            admitted_user: workers::user(&config),
             dry_runs: DryRuns::new(),
             target: config.target,
         })

@@ -3,7 +3,8 @@
 //! The old process of a reload closes its idle connections at once, although a client may just be sending a request. The
 //! built-in templates have *guards* against that: `grace` for HAProxy, and `keepalive_min_timeout` for nginx 1.27.4 or
 //! later. An older nginx has no such setting. So its file ends each connection with the next response while a
-//! [`Marker`] exists, and scrimp creates the marker a second before it reloads.
+//! [`Marker`] exists, and scrimp creates the marker a second before it reloads. That misses a client which is silent
+//! for longer, and on a host with an `h2` or `h2c` application, the paths with `%` or `//`.
 //!
 //! A guard works only once it is loaded. So a running file that lacks nothing but its guards stays, until a reload is
 //! needed for another reason.
@@ -45,7 +46,11 @@ pub(crate) fn visible_marker_path(target: &Path) -> Option<PathBuf> {
 
 /// The file that tells nginx to keep no connection. It is removed when this value is dropped.
 #[derive(Debug)]
-pub(crate) struct Marker(PathBuf);
+pub(crate) struct Marker {
+    path: PathBuf,
+    /// Whether nginx had clients when the file was created.
+    has_clients: bool,
+}
 
 impl Marker {
     /// Creates the marker of `target`, and gives nginx's clients time to leave. Does nothing unless the configuration
@@ -57,19 +62,29 @@ impl Marker {
         }
 
         let ports = include::listen_ports(text);
-        let create = move || Ok(File::create_new(&path).ok().map(|_| (Self(path), procfs::has_tcp_client(&ports))));
-        let (marker, has_clients) = apply::blocking(create).await.ok()??;
+        let create = move || {
+            Ok(File::create_new(&path).ok().map(|_| Self { path, has_clients: procfs::has_tcp_client(&ports) }))
+        };
+        let marker = apply::blocking(create).await.ok()??;
 
-        if has_clients {
+        if marker.has_clients {
             tokio::time::sleep(NOTICE).await;
         }
         Some(marker)
+    }
+
+    /// Keeps the marker for as long as a reload usually takes. Use it if nginx's workers cannot be watched, because a
+    /// reload command returns before they stop.
+    pub(crate) async fn outlast_reload(self) {
+        if self.has_clients {
+            tokio::time::sleep(NOTICE).await;
+        }
     }
 }
 
 impl Drop for Marker {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.0);
+        let _ = fs::remove_file(&self.path);
     }
 }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use scrimp_model::Failure;
 use scrimp_sys::{procfs, users};
 
-use super::{Config, TemplateSource, haproxy, include};
+use super::{Config, TemplateSource, apply, haproxy, include};
 
 /// Timeout for new workers to start after a reload, and for old ones to stop accepting clients.
 const WORKERS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -105,6 +105,17 @@ impl Program {
         ))
     }
 
+    /// Returns the user of the workers if the tunnel would refuse them all, because they run neither as root, nor as
+    /// scrimp's user, nor as `admitted`.
+    pub(crate) fn refused_user(&self, admitted: Option<u32>) -> Option<u32> {
+        let is_admitted =
+            |user: &u32| [Some(0), Some(rustix::process::geteuid().as_raw()), admitted].contains(&Some(*user));
+        let workers = self.workers(Generation::Current);
+        let users: BTreeSet<u32> =
+            workers.iter().filter_map(|worker| procfs::Process::with_id(worker.id)?.user()).collect();
+        if users.iter().any(is_admitted) { None } else { users.first().copied() }
+    }
+
     /// Returns the program's worker processes of one generation.
     fn workers(&self, generation: Generation) -> BTreeSet<Worker> {
         match self {
@@ -125,18 +136,38 @@ pub fn user(config: &Config) -> Option<u32> {
     }
 
     let name = match Program::of(config) {
-        Program::Nginx(nginx) => nginx.user()?,
-        Program::Haproxy(_) => {
-            let check = config.check.as_deref().unwrap_or_default();
-            let main = check.iter().skip_while(|word| *word != "-f").nth(1).map_or(haproxy::MAIN_FILE, String::as_str);
-            haproxy::user(&fs::read_to_string(main).ok()?)?.to_owned()
-        }
+        Program::Nginx(nginx) => nginx.user().or_else(|| checked_nginx(config)?.user())?,
+        Program::Haproxy(_) => haproxy::user(&haproxy_main_file(config)?)?.to_owned(),
     };
 
     match name.parse() {
         Ok(id) => Some(id),
         Err(_) => users::user(&name).map(|user| user.id),
     }
+}
+
+/// Whether the settings leave open who runs the workers, as for a program in a container. The tunnel may then refuse them.
+#[must_use]
+pub fn is_user_unknown(config: &Config) -> bool {
+    // Without a user in its main file, HAProxy stays root.
+    let is_local_haproxy = matches!(Program::of(config), Program::Haproxy(_)) && haproxy_main_file(config).is_some();
+    user(config).is_none() && !is_local_haproxy
+}
+
+/// Returns the nginx of this machine that checks the file. A reload command such as a script is for the same one.
+fn checked_nginx(config: &Config) -> Option<Nginx> {
+    let is_checked_here = match &config.check {
+        None => matches!(config.template, TemplateSource::Nginx | TemplateSource::NginxStream),
+        Some(_) => apply::nginx_program(config).is_some(),
+    };
+    is_checked_here.then(|| Nginx::of(config.check.as_deref().unwrap_or_default()))
+}
+
+/// Reads the first file that HAProxy's check command names.
+fn haproxy_main_file(config: &Config) -> Option<String> {
+    let check = config.check.as_deref().unwrap_or_default();
+    let main = check.iter().skip_while(|word| *word != "-f").nth(1).map_or(haproxy::MAIN_FILE, String::as_str);
+    fs::read_to_string(main).ok()
 }
 
 /// A snapshot of a program's worker processes.
@@ -227,8 +258,10 @@ pub struct Nginx {
 
 impl Nginx {
     fn of(reload: &[String]) -> Self {
-        let option = |name: &str| reload.iter().skip_while(|word| *word != name).nth(1).cloned();
+        // A shell has an option -c too.
         let program = reload.iter().find(|word| *word != "sudo" && *word != "-n");
+        let words = if program.is_some_and(|program| program.ends_with("sh")) { &[] } else { reload };
+        let option = |name: &str| words.iter().skip_while(|word| *word != name).nth(1).cloned();
         let is_local =
             program.is_none_or(|program| LOCAL_COMMANDS.iter().any(|name| Path::new(program).ends_with(name)));
         Self { configuration: option("-c"), directives: option("-g").unwrap_or_default(), is_local }

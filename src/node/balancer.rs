@@ -29,6 +29,7 @@ use scrimp_generate::{TemplateSource, workers};
 use scrimp_model::app::AppState;
 use scrimp_model::member::Role;
 use scrimp_model::name::SiteName;
+use scrimp_model::pool_settings::Direct;
 use scrimp_model::shared_settings::SharedSetting;
 use scrimp_offer::{DRAIN_TIMEOUT, listed, offering};
 use scrimp_replication::removals;
@@ -356,4 +357,18 @@ fn external_proxy(lb: &LbConfig) -> Option<ExternalProxy> {
 
     let generate = lb.generate.as_ref()?;
     Some(ExternalProxy { user: workers::user(generate), serves_tcp: generate.template != TemplateSource::Nginx })
+}
+
+/// Refuses an upgrade from 0.10 that would move requests into a tunnel which nginx or HAProxy may be unable to use. A
+/// trial cannot show that, because paths move only when the backends are upgraded too.
+pub(super) fn check_move_into_tunnel(lb: &LbConfig, old: &OldNode) -> anyhow::Result<()> {
+    let moves_paths = old.reached.is_of_first_release() && !old.members.is_empty() && lb.pools.direct == Direct::Unset;
+    let is_user_unknown = lb.mode == Mode::Generate && lb.generate.as_ref().is_some_and(workers::is_user_unknown);
+
+    anyhow::ensure!(
+        !(moves_paths && is_user_unknown),
+        "requests would take the tunnel, which admits only a known user of nginx or HAProxy. Set lb.generate.user. If that \
+         program has a network of its own, set lb.direct = [\"private\"] instead"
+    );
+    Ok(())
 }

@@ -174,6 +174,9 @@ impl Node {
         let old = match takeover {
             Some(mut takeover) => {
                 let old_node = takeover.begin(&config.lb.pools.direct).await?;
+                if role == Role::Balancer {
+                    balancer::check_move_into_tunnel(&config.lb, &old_node)?;
+                }
                 Some((takeover, old_node))
             }
             None => None,
