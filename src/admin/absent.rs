@@ -104,7 +104,8 @@ pub(crate) fn unmet_databases<'a>(
     awaited: &AwaitedNodes,
 ) -> Vec<(&'a AppName, &'a NodeName)> {
     let members = members_by_name(roster);
-    let is_unmet = |node: &NodeName| members.get(node).is_none_or(|member| member.offer.is_none());
+    let is_unmet =
+        |node: &NodeName| members.get(node).is_none_or(|member| !member.is_running() && member.offer.is_none());
     pools.elections.primaries().filter(|(_, node)| awaited.may_lack_stopped && is_unmet(node)).collect()
 }
 

@@ -210,7 +210,7 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
     context.add_absent_internal_apps(&mut entries);
 
     let apps = entries.into_iter().map(|(key, entry)| context.app(&key, entry)).collect();
-    AppsView { apps, workers: workers(&roster) }
+    AppsView { apps, workers: workers(&roster, pools.as_deref(), &context.awaited) }
 }
 
 /// Returns the reason for each offer that is not served in full, by node and application.
@@ -227,7 +227,7 @@ fn refusal_reasons(pools: &Pools) -> HashMap<(NodeId, &AppName), &str> {
     reasons
 }
 
-fn workers(roster: &Roster) -> Vec<WorkerView> {
+fn workers(roster: &Roster, pools: Option<&Pools>, awaited: &AwaitedNodes) -> Vec<WorkerView> {
     let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for instance in roster.workers() {
         by_name.entry(instance.worker.name.to_string()).or_default().push(WorkerNodeView {
@@ -235,6 +235,15 @@ fn workers(roster: &Roster) -> Vec<WorkerView> {
             state: instance.state.as_str().to_owned(),
             release: instance.worker.release.as_ref().map(ToString::to_string),
         });
+    }
+
+    // After a restart, only the pools remember the workers of a machine that is down.
+    let lost = pools.into_iter().flat_map(|pools| pools.workers.recently_lost(Instant::now()));
+    for (name, node) in lost.filter(|(_, node)| !awaited.contains(node)) {
+        let nodes = by_name.entry(name.to_string()).or_default();
+        if nodes.iter().all(|listed| listed.node != node.as_str()) {
+            nodes.push(WorkerNodeView { node: node.to_string(), state: "down".to_owned(), release: None });
+        }
     }
 
     by_name.into_iter().map(|(name, nodes)| WorkerView { name, nodes }).collect()

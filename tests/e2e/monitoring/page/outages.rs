@@ -111,6 +111,21 @@ fn unused_database_keeps_its_row_in_a_restart() {
 }
 
 #[test]
+#[ignore = "needs root"]
+fn stopped_worker_keeps_its_row_in_a_restart() {
+    require::root();
+    let mut site = Site::with_page("");
+    let worker = "[[program]]\nname = 'mail'\nuser = 'nobody'\ndirectory = '/'\ncommand = ['sleep', '300']\n";
+    let mut backend = site.cluster.start("backend", "web-1", worker, &[]);
+    site.lb.wait_json("/v1/apps", "the worker runs", |apps| apps["workers"][0].is_object());
+    backend.end();
+    site.lb.wait_problem(&["no machine runs the worker mail"]);
+
+    restart(&mut site, || ());
+    site.lb.wait_json("/v1/apps", "the worker is listed", |apps| apps["workers"][0]["nodes"][0]["state"] == "down");
+}
+
+#[test]
 fn dropped_domain_is_no_outage_after_a_stop_and_a_restart() {
     let (mut site, origin) = (Site::with_page("hold = '0s'"), Origin::named("web"));
     let app = format!("[[app]]\nname = 'web'\nport = {}\nlisten = {}\n", origin.port(), site.listen.port());
