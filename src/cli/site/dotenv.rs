@@ -237,13 +237,21 @@ impl Assignment {
     }
 }
 
-/// Returns whether `${reference}` has the form that templates use: `${NAME:-default}` with a name in capitals, as
-/// the whole value or as a whole part of a URL or a path.
+/// Returns whether `${reference}` has the form that templates use: `${NAME:-default}` with a name in capitals, and not
+/// inside a word. The value must be a URL or a path, or begin with a reference. In a URL's user and password, the
+/// reference must be the whole part.
 fn is_obvious_default(before: &str, reference: &str, after: &str) -> bool {
     let is_in_capitals = |name: &str| name.chars().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_');
-    let is_boundary = |neighbour: Option<char>| matches!(neighbour, None | Some('/' | ':' | '@'));
-    let is_whole_part = is_boundary(before.chars().next_back()) && is_boundary(after.chars().next());
-    is_whole_part && reference.split_once(":-").is_some_and(|(name, _)| is_in_capitals(name))
+    let is_template =
+        before.is_empty() || before.starts_with("${") || before.starts_with('/') || before.contains("://");
+    let is_in_word = before.ends_with(char::is_alphanumeric) || after.starts_with(char::is_alphanumeric);
+    let is_whole_part = (before.is_empty() || before.ends_with(['/', ':'])) && after.starts_with([':', '@']);
+    let is_in_password = after.contains('@') && !is_whole_part;
+
+    is_template
+        && !is_in_word
+        && !is_in_password
+        && reference.split_once(":-").is_some_and(|(name, _)| is_in_capitals(name))
 }
 
 /// Reads one line as an `environment-file` does. Returns `None` if it is invalid there.

@@ -24,6 +24,9 @@ fn usual_syntax_is_read() {
         ("A=\"one \n\n# two\n\\\"${B}\\\"\"\nC=c", "one \n\n# two\n\"b\""),
         ("A='{\n\"$a\": \"\\\\\"\n}'", "{\n\"$a\": \"\\\\\"\n}"),
         (r#"A="-----BEGIN KEY-----\nabc\n""#, "-----BEGIN KEY-----\nabc\n"),
+        ("A=db://${U:-u}:${P:-p}@${H:-h}.example/${D:-d}?s=${S:-s}", "db://u:p@h.example/d?s=s"),
+        ("A=/log/${N:-app}.log", "/log/app.log"),
+        ("A=${C:-${D:-d}},${E:-e}", "d,e"),
         ("A=pa#ss$1$", "pa#ss$1$"),
         (r"A=C:\new", r"C:\new"),
         (r"A='$2y$10$abc #\\${B}\'", r"$2y$10$abc #\\${B}\"),
@@ -60,6 +63,8 @@ fn ambiguous_or_invalid_assignment_is_refused() {
         ("A=ab${X:-y}", Refusal::UnsetReference),
         ("A=pw-${X:-y}-z", Refusal::UnsetReference),
         ("A=a!${X:-y}!b", Refusal::UnsetReference),
+        ("A=pw@${X:-y}", Refusal::UnsetReference),
+        ("A=db://u:pw-${X:-y}@h", Refusal::UnsetReference),
         ("A=\"${X:-y}cd\" # note", Refusal::UnsetReference),
         ("A=${C:-${x+y}}", Refusal::UnsetReference),
         ("export\tA=pass #word", Refusal::Hash),
@@ -151,8 +156,6 @@ proptest! {
 
     #[test]
     fn password_is_kept_or_refused(password in r"[a-z1]{1,2}([#$]|\$\{[xX1]:?[-+?=]?y?\}|[a-z1{}+?:-]){1,4}[a-z1]") {
-        // Only a default that is a whole part of a URL counts as a reference.
-        prop_assume!(!password.contains(":${X:-"));
         if let Ok(value) = value(&format!("A={password}")) {
             prop_assert_eq!(&value, &password);
         }
