@@ -1,8 +1,10 @@
 //! Writes numbers faster than `std::fmt` does, for text that each request needs.
 
+use core::fmt::NumBuffer;
+
 /// Appends a decimal number.
 pub(crate) fn put_decimal(out: &mut Vec<u8>, number: u64) {
-    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+    out.extend_from_slice(number.format_into(&mut NumBuffer::new()).as_bytes());
 }
 
 /// Appends three digits, such as the milliseconds of a second.

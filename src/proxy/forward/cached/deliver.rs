@@ -160,8 +160,9 @@ impl<'a> Recipient<'a> {
             status = &stale_status;
         }
 
-        let mut digits = itoa::Buffer::new();
-        let own = [("age", digits.format((response.terms.age + elapsed).as_secs())), ("cache-status", status)];
+        let mut digits = core::fmt::NumBuffer::new();
+        let own =
+            [("age", (response.terms.age + elapsed).as_secs().format_into(&mut digits)), ("cache-status", status)];
         fields.extend(
             own.into_iter()
                 .filter(|(name, _)| !added.has(name))
