@@ -193,6 +193,35 @@ fn port_of_an_own_server_is_shared_only_if_that_listens_at_all_addresses() {
 }
 
 #[test]
+#[ignore = "needs root and nginx"]
+fn tunnel_admits_the_workers_of_nginx_or_refuses_the_deploy() {
+    require::root();
+    let mut nginx = Nginx::prepare();
+    let main = nginx.directory.path().join("nginx.conf");
+    fs::write(&main, fs::read_to_string(&main).unwrap().replace("user root;", "user daemon;")).unwrap();
+    nginx.launch();
+
+    // Only the check command can tell which nginx a script reloads.
+    let config = nginx.config(TemplateSource::Nginx);
+    let script =
+        |words: &Option<Vec<String>>| Some(vec!["sh".to_owned(), "-c".to_owned(), words.as_ref().unwrap().join(" ")]);
+    let with_check = Config { reload: script(&config.reload), ..config.clone() };
+    let without_check = Config { check: script(&config.check), ..with_check.clone() };
+
+    let machine = Machine::with_balancer(&generate_mode("nginx", &without_check, ""));
+    let site = files_at(machine.listen.port());
+    assert_refused_early(&machine, &site, "the tunnel does not admit the user daemon");
+
+    let settings = fs::read_to_string(&machine.lb.config).unwrap();
+    let [old, new] =
+        [&without_check, &with_check].map(|config| format!("check = {:?}", config.check.as_ref().unwrap()));
+    fs::write(&machine.lb.config, settings.replace(&old, &new)).unwrap();
+    machine.lb.expect("reload", 0, &[]);
+    machine.deploy(&site, "20s", 0, &[]);
+    assert_eq!(http_get(machine.listen, "x", "/").unwrap().0, 200);
+}
+
+#[test]
 #[ignore = "needs haproxy"]
 fn taken_port_of_haproxy_prevents_the_migration() {
     require::sandbox();
