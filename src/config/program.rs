@@ -29,8 +29,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum of `stop-timeout`.
 const STOP_TIMEOUT_MAX: Duration = Duration::from_hours(1);
 
-/// The settings of a program. An upgrade passes them to the next version as JSON.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// The settings of a program.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProgramConfig {
     /// The name, which no other program of this machine has.
     pub name: ProgramName,
@@ -50,12 +50,11 @@ pub struct ProgramConfig {
     pub release: Option<Release>,
     /// Identifies the last edit of the site's release in place, so that a deploy restarts the program for it. `None` if
     /// there was none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub edit_id: Option<String>,
 }
 
 /// When a program that has exited is started again. The words of `--restart` are those of systemd's `Restart=`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestartPolicy {
     /// scrimp exits when the program exits.
     Never,

@@ -217,7 +217,7 @@ impl Backend {
         }
         let offering = node.start_offering(apps, None);
         offering.note_users(&node.config.programs);
-        offering.continue_runs(handover.runs.clone());
+        offering.continue_runs(handover.runs());
 
         // 3. Open the local ports that lead to internal applications (`[[use]]`) before any program tries to connect to
         //    them, and prepare the supervisors of the programs.

@@ -43,7 +43,6 @@ use scrimp_report::requests::{BackendAction, BackendError, BackendRequest};
 use scrimp_report::{LocalAppReport, NoticeReport, Reaction};
 use scrimp_sys::state_file::StateFile;
 use scrimp_sys::watch::Watched as _;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -167,10 +166,8 @@ struct Apps {
     terms: BTreeMap<AppName, database::Terms>,
 }
 
-/// Information about one execution of a program. When scrimp upgrades itself, it passes this to its new version as
-/// JSON.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
+/// Information about one execution of a program.
+#[derive(Debug, Clone, Default)]
 pub struct Run {
     /// The name of the release that the program runs.
     pub release: Option<Release>,

@@ -3,7 +3,8 @@
 //! The supervisors run only while [`Programs::next`] or [`Programs::stop`] is awaited. So no program starts or stops
 //! during a reload or an upgrade.
 
-use std::collections::BTreeMap;
+mod handover;
+
 use std::ffi::OsStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,16 +12,16 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
-use scrimp_config::{AppConfig, Config, ProgramConfig, check_moves};
+pub use handover::Handover;
+use scrimp_config::{AppConfig, Config, ProgramConfig};
 use scrimp_model::app::AppState;
-use scrimp_model::name::{AppName, Port, ProgramName};
+use scrimp_model::name::{AppName, ProgramName};
 use scrimp_model::version::{HIGHER_LIMITS_SINCE, is_before};
 use scrimp_offer::DRAIN_TIMEOUT;
-use scrimp_offer::offering::{NO_PROGRAM, Offering, Run};
+use scrimp_offer::offering::{NO_PROGRAM, Offering};
 use scrimp_report::requests::{BackendError, BackendRequest};
 use scrimp_report::{ProgramReport, ProgramsReport};
 use scrimp_sys::watch::Watched as _;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 
@@ -93,46 +94,6 @@ pub enum ProgramEvent {
     Restarted,
     /// The node must exit with this status: its only program has exited and is not restarted, or the launcher is lost.
     Exit(u8),
-}
-
-/// The state of the programs, which an upgrade passes to the new scrimp process. Later versions must be able to read
-/// it.
-#[derive(Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Handover {
-    programs: Vec<(ProgramConfig, ProgramReport)>,
-    apps: BTreeMap<AppName, Served>,
-    /// The release, user and exit state of the program that serves each port. See [`Offering::runs`].
-    pub runs: BTreeMap<Port, Run>,
-}
-
-/// The port of an application, and whether a program or a file server listens there.
-#[derive(Serialize, Deserialize)]
-struct Served {
-    program: Option<ProgramName>,
-    has_files: bool,
-    port: Port,
-}
-
-impl Handover {
-    /// Matches the running programs with the configuration `new`, and returns its applications. Those that are already
-    /// served keep their `auto` ports, and the others get free ones.
-    ///
-    /// # Errors
-    /// If `new` moves an application to another running program, or no port is free.
-    pub fn continue_in(&self, new: &mut Config) -> Result<Vec<AppConfig>, String> {
-        let running: Vec<ProgramConfig> = self.programs.iter().map(|(config, _)| config.clone()).collect();
-        new.keep_program_name(&running);
-        check_moves(&running, |app| self.apps.get(app)?.program.clone(), new)?;
-
-        // Let an application keep its port only if the same program or file server still serves it. Another one could
-        // not bind the port, because it is still in use.
-        let keep = |app: &AppConfig| {
-            let Served { program, has_files, port } = self.apps.get(&app.app.name)?;
-            (*program == app.program && *has_files == app.files.is_some()).then_some(*port)
-        };
-        crate::program::choose_ports(new.apps.clone(), keep).map_err(|error| error.to_string())
-    }
 }
 
 impl Programs {
@@ -210,7 +171,7 @@ impl Programs {
         let version = self.launcher.as_ref().and_then(|launcher| launcher.version());
         self.report.send_modify(|report| report.old_launcher = version);
 
-        for (program, report) in handover.programs {
+        for (program, report) in handover.into_programs() {
             let Ok(mut supervisor) = self.supervisor(program) else { continue };
             supervisor.take_over(report);
             self.add(supervisor);
@@ -594,15 +555,8 @@ impl Programs {
     #[must_use]
     pub fn state(&self) -> Handover {
         let running = self.handles.iter().filter(|handle| handle.is_active());
-        let port = |app: AppConfig| {
-            (app.app.name, Served { program: app.program, has_files: app.files.is_some(), port: app.app.port })
-        };
-
-        Handover {
-            programs: running.map(|handle| (handle.config.get(), handle.report.get())).collect(),
-            apps: self.shared.offering.apps().into_iter().map(port).collect(),
-            runs: self.shared.offering.runs(),
-        }
+        let programs = running.map(|handle| (handle.config.get(), handle.report.get()));
+        Handover::new(programs, self.shared.offering.apps(), self.shared.offering.runs())
     }
 
     /// Returns why an upgrade cannot hand over the programs now, or `None` if it can.
