@@ -194,17 +194,17 @@ pub(super) fn shutting_down() -> Response {
 
 /// Sends a command to the task behind `requests`, and returns its reply as the response: 200 with the message, 422 with
 /// the error, or 503 during a shutdown. `request` builds the command around the channel for the reply.
-pub(super) async fn run_command<R>(
+pub(super) async fn run_command<R, T: ToString, E: ToString>(
     requests: &mpsc::Sender<R>,
-    request: impl FnOnce(oneshot::Sender<Result<String, String>>) -> R,
+    request: impl FnOnce(oneshot::Sender<Result<T, E>>) -> R,
 ) -> Response {
     // A failed send drops `reply`, which is handled below as a shutdown.
     let (reply, replied) = oneshot::channel();
     let _ = requests.send(request(reply)).await;
 
     match replied.await {
-        Ok(Ok(message)) => Json(DoneView { message }).into_response(),
-        Ok(Err(error)) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
+        Ok(Ok(done)) => Json(DoneView { message: done.to_string() }).into_response(),
+        Ok(Err(error)) => failure(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()),
         Err(_) => shutting_down(),
     }
 }

@@ -36,6 +36,7 @@ use anyhow::Context as _;
 use clap::CommandFactory as _;
 use scrimp_config::args::{Cli, Command};
 use scrimp_config::{Config, ConfigErrors, Purpose, Sources, args};
+use scrimp_model::Failure;
 use scrimp_seed::SeedUrl;
 use scrimp_sys::address;
 use scrimp_sys::address::Advertise;
@@ -131,8 +132,8 @@ pub fn environment(name: &str) -> Option<String> {
 ///
 /// # Errors
 /// If the address is invalid.
-pub fn read_seed(url: &str) -> Result<String, String> {
-    url.parse::<SeedUrl>().map(|url| url.to_string()).map_err(|error| error.to_string())
+pub fn read_seed(url: &str) -> Result<String, Failure> {
+    url.parse::<SeedUrl>().map(|url| url.to_string()).map_err(|error| error.to_string().into())
 }
 
 /// Reads the configuration for a CLI command that needs only some settings. Key files are not read, and settings that

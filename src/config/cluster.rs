@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use scrimp_model::Failure;
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::Role;
 use scrimp_model::name::ClusterName;
@@ -131,7 +132,7 @@ fn read_seeds(section: &mut Section<'_>, sources: &Sources<'_>) -> Vec<String> {
     seeds
 }
 
-fn read_seed(node: &Node, read: fn(&str) -> Result<String, String>) -> Result<String, String> {
+fn read_seed(node: &Node, read: fn(&str) -> Result<String, Failure>) -> Result<String, String> {
     const EXPECTED: &str = "a seed: s3://BUCKET/PREFIX, file:///DIR or HOST:PORT";
     let given = value::text(node, EXPECTED)?;
     if given.is_empty() || given.contains(|c: char| c.is_whitespace() || c.is_control()) {
@@ -140,7 +141,7 @@ fn read_seed(node: &Node, read: fn(&str) -> Result<String, String>) -> Result<St
         return Err(format!("expected {EXPECTED}, found {found}"));
     }
 
-    read(given)
+    read(given).map_err(|failure| failure.to_string())
 }
 
 fn default_key(etc: &Path) -> Option<PathBuf> {

@@ -59,6 +59,7 @@ pub use node::{GOSSIP_PORT, NodeConfig, host_name};
 pub use program::{PROGRAMS_MAX, ProcessConfig, ProgramConfig, RestartPolicy, WrittenProcess};
 pub use reload::{check_default_user, check_deploy, check_moves, check_permissions, check_reload, restart_needed};
 pub use scrimp_external_discovery::Engine;
+use scrimp_model::Failure;
 use scrimp_model::member::Role;
 use scrimp_model::tunnel::Use;
 use scrimp_sys::state_file::StateDirectory;
@@ -143,8 +144,8 @@ pub struct Sources<'a> {
     pub env: &'a dyn Fn(&str) -> Option<String>,
     /// The directory of the default files. It is [`ETC`], except in tests.
     pub etc: &'a Path,
-    /// Validates the address of a seed and returns it in canonical form. The error is a sentence for the user.
-    pub read_seed: fn(&str) -> Result<String, String>,
+    /// Validates the address of a seed and returns it in canonical form.
+    pub read_seed: fn(&str) -> Result<String, Failure>,
 }
 
 impl<'a> Sources<'a> {

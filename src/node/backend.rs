@@ -259,7 +259,7 @@ impl Backend {
                 if node.config.engine.is_some() {
                     wait_for_containers(&mut container_lists).await;
                 }
-                offer_like_old_process(&node, &offering, &old, takeover_deadline).await.map_err(anyhow::Error::msg)?;
+                offer_like_old_process(&node, &offering, &old, takeover_deadline).await?;
 
                 inherited::close_unused();
                 takeover.finish().await?;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_model::alert::AlertId;
 use scrimp_model::name::{AppName, NodeName, ProgramName, SiteName};
 use scrimp_model::pool::ClosedId;
@@ -105,7 +106,7 @@ pub struct OpenRequest {
     /// The routes to open.
     pub id: ClosedId,
     /// Receives the message for the user. It is an error if no such route is closed.
-    pub reply: oneshot::Sender<Result<String, String>>,
+    pub reply: oneshot::Sender<Result<String, Failure>>,
 }
 
 /// A request of `scrimp alert --forget` to end an alert without a recovery. Only a balancer can fulfil it.

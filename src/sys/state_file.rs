@@ -92,19 +92,19 @@ impl StateFile {
 
     /// Reads and parses the first 16 MiB of the file. Keeps a backup of an unreadable file: see
     /// [`StateDirectory::unreadable_files`].
-    pub fn load<T>(&self, parse: impl FnOnce(&str) -> Result<T, String>) -> Stored<T> {
+    pub fn load<T, E: ToString>(&self, parse: impl FnOnce(&str) -> Result<T, E>) -> Stored<T> {
         self.load_parts(parse, |_, _| true)
     }
 
     /// Like [`StateFile::load`], for a parser that skips the parts which it cannot read, and returns the rest. The next
     /// write would destroy those parts, so the file also gets a backup unless `is_whole` accepts its text and content.
-    pub fn load_parts<T>(
+    pub fn load_parts<T, E: ToString>(
         &self,
-        parse: impl FnOnce(&str) -> Result<T, String>,
+        parse: impl FnOnce(&str) -> Result<T, E>,
         is_whole: impl FnOnce(&str, &T) -> bool,
     ) -> Stored<T> {
         let stored = self.peek(|text| {
-            let content = parse(text)?;
+            let content = parse(text).map_err(|error| error.to_string())?;
             if !is_whole(text, &content) {
                 self.keep_backup(PARTLY_UNREADABLE);
             }

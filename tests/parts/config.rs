@@ -106,7 +106,7 @@ impl Arguments {
             _ if seed.starts_with("s3://") || seed.starts_with("file:///") || !seed.contains("//") => {
                 Ok(seed.to_owned())
             }
-            _ => Err(format!("{seed:?} is no seed")),
+            _ => Err(format!("{seed:?} is no seed").into()),
         };
         use_them(&sources)
     }

@@ -1,6 +1,7 @@
 //! Checks that the ports of a new balancer are free, and lists those that a firewall must allow.
 
 use scrimp_config::GOSSIP_PORT;
+use scrimp_model::Failure;
 use scrimp_model::member::Role;
 use scrimp_sys::procfs::{self, Socket, SocketOwner};
 
@@ -10,20 +11,20 @@ use super::Setup;
 const SECOND_GOSSIP_PORT: u16 = GOSSIP_PORT + 1;
 
 /// Checks that the ports for HTTP and HTTPS are free. The error lists each taken port and its process.
-pub(crate) fn check_web() -> Result<(), String> {
+pub(crate) fn check_web() -> Result<(), Failure> {
     check([80, 443].into_iter().map(|port| ("TCP", port, procfs::tcp_listeners(port))))
 }
 
 /// Checks that the TCP and UDP gossip ports of the nodes that `setup` installs are free. The error lists each taken
 /// port and its process.
-pub(super) fn check_gossip(setup: &Setup) -> Result<(), String> {
+pub(super) fn check_gossip(setup: &Setup) -> Result<(), Failure> {
     let ports = [GOSSIP_PORT, SECOND_GOSSIP_PORT].into_iter().take(setup.roles.len());
     check(
         ports.flat_map(|port| [("TCP", port, procfs::tcp_listeners(port)), ("UDP", port, procfs::udp_listeners(port))]),
     )
 }
 
-fn check(ports: impl Iterator<Item = (&'static str, u16, std::io::Result<Vec<Socket>>)>) -> Result<(), String> {
+fn check(ports: impl Iterator<Item = (&'static str, u16, std::io::Result<Vec<Socket>>)>) -> Result<(), Failure> {
     let taken: Vec<String> = ports
         .filter_map(|(protocol, port, sockets)| {
             // Treat the port as free if /proc cannot be read. If it is taken, the node reports that when it starts.
@@ -33,7 +34,7 @@ fn check(ports: impl Iterator<Item = (&'static str, u16, std::io::Result<Vec<Soc
         })
         .collect();
 
-    if taken.is_empty() { Ok(()) } else { Err(taken.join(", ")) }
+    if taken.is_empty() { Ok(()) } else { Err(taken.join(", ").into()) }
 }
 
 /// Returns a message with the ports to open in a firewall. It is empty for a backend, which needs no open port.

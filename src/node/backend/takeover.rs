@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_model::app::AppState;
 use scrimp_offer::offering::Offering;
 use scrimp_sys::watch::Watched as _;
@@ -30,7 +31,7 @@ pub(super) async fn offer_like_old_process(
     offering: &Offering,
     old: &OldNode,
     deadline: Instant,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     // The applications keep running and serving during an upgrade. Wait for their health checks before publishing the
     // first offer, which would otherwise announce them as still starting and so interrupt their traffic.
     offering.wait_until_checked().await;
@@ -54,7 +55,7 @@ pub(super) async fn offer_like_old_process(
 
 /// Waits until each balancer of the `old` process has accepted a tunnel. One that does not respond at all causes no
 /// error, because it may have died.
-async fn wait_for_tunnels(old: &Offered, node: &Node, offering: &Offering) -> Result<(), String> {
+async fn wait_for_tunnels(old: &Offered, node: &Node, offering: &Offering) -> Result<(), Failure> {
     let deadline = Instant::now() + TUNNELS_TIMEOUT;
 
     loop {
@@ -68,7 +69,7 @@ async fn wait_for_tunnels(old: &Offered, node: &Node, offering: &Offering) -> Re
 }
 
 /// Waits until the balancers accept and reach this process as they did the `old` one.
-async fn wait_for_balancers(old: &Offered, node: &Node, offering: &Offering, deadline: Instant) -> Result<(), String> {
+async fn wait_for_balancers(old: &Offered, node: &Node, offering: &Offering, deadline: Instant) -> Result<(), Failure> {
     loop {
         let join = offering.join_report();
         old.check_feedback(&join)?;
@@ -80,7 +81,7 @@ async fn wait_for_balancers(old: &Offered, node: &Node, offering: &Offering, dea
     }
 }
 
-fn check_tunnels(old: &Offered, node: &Node, offering: &Offering) -> Result<(), String> {
+fn check_tunnels(old: &Offered, node: &Node, offering: &Offering) -> Result<(), Failure> {
     // A backend without applications dials no tunnel.
     if offering.local_apps().get().is_empty() {
         return Ok(());

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_model::pool::{ClosedId, Pools};
 use scrimp_report::requests::OpenRequest;
 use scrimp_sys::watch::Watched as _;
@@ -38,10 +39,10 @@ async fn open(
     id: ClosedId,
     pools: &mut watch::Receiver<Arc<Pools>>,
     opened: &watch::Sender<Option<ClosedId>>,
-) -> Result<String, String> {
+) -> Result<String, Failure> {
     let routes = pools.get().closed_routes(id);
     if routes.is_empty() {
-        return Err(format!("no closed route has the ID {id}: `scrimp status` shows the IDs"));
+        return Err(format!("no closed route has the ID {id}: `scrimp status` shows the IDs").into());
     }
 
     opened.send_replace(Some(id));
@@ -49,7 +50,7 @@ async fn open(
     let is_applied = matches!(timeout(APPLY_TIMEOUT, applied).await, Ok(Ok(_)));
     opened.send_replace(None);
     if !is_applied {
-        return Err("the routes are still closed after 10 s: run this command again".to_owned());
+        return Err("the routes are still closed after 10 s: run this command again".into());
     }
 
     let message = format!("opened {}: other applications now get these requests", routes.join(", "));

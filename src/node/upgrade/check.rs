@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_config::AppConfig;
+use scrimp_model::Failure;
 use scrimp_model::app::AppState;
 use scrimp_model::backend::{Backend, BackendHealth};
 use scrimp_model::member::{Member, Role, Roster};
@@ -172,9 +173,9 @@ impl Reached {
         outcomes: &Outcomes,
     ) -> Result<(), Obstacle> {
         let checks = [
-            self.check_addresses(pools).map_err(Obstacle::Final),
+            self.check_addresses(pools),
             self.check_sites(pools, tunnels),
-            self.check_machines(pools, roster, tunnels).map_err(Obstacle::Pending),
+            self.check_machines(pools, roster, tunnels),
         ];
         let obstacles = checks.into_iter().filter_map(Result::err).chain(self.failed_trials(pools, roster, outcomes));
 
@@ -182,11 +183,13 @@ impl Reached {
         obstacles.min_by_key(|obstacle| matches!(obstacle, Obstacle::Pending(_))).map_or(Ok(()), Err)
     }
 
-    fn check_addresses(&self, pools: &Pools) -> Result<(), String> {
+    fn check_addresses(&self, pools: &Pools) -> Result<(), Obstacle> {
         let has_route = |address: &&SocketAddr| pools.routes.iter().any(|route| route.listen.get() == address.port());
         let Some(address) = self.unbound.iter().find(has_route) else { return Ok(()) };
 
-        Err(format!("it would close {address}, because lb.bind has changed. Undo that, or apply it with a restart"))
+        let message =
+            format!("it would close {address}, because lb.bind has changed. Undo that, or apply it with a restart");
+        Err(Obstacle::Final(message))
     }
 
     fn check_sites(&self, pools: &Pools, tunnels: &HashSet<PassDigest>) -> Result<(), Obstacle> {
@@ -208,7 +211,7 @@ impl Reached {
 
     /// Checks that the new process has the offer and the tunnel of each machine. Without one, the other machines of a
     /// site would get all its requests, and a request that depends on that machine would fail.
-    fn check_machines(&self, pools: &Pools, roster: &Roster, tunnels: &HashSet<PassDigest>) -> Result<(), String> {
+    fn check_machines(&self, pools: &Pools, roster: &Roster, tunnels: &HashSet<PassDigest>) -> Result<(), Obstacle> {
         let offered: HashSet<(&AppName, &NodeName)> =
             pools.endpoints.iter().map(|((app, _), endpoint)| (app, &endpoint.node_name)).collect();
         let is_remote = |app: &AppName| self.sites.iter().any(|(other, _)| other == app);
@@ -216,15 +219,16 @@ impl Reached {
         let mut served = self.backends.iter().flatten();
         if let Some((app, node)) = served.find(|(app, node)| !offered.contains(&(app, node)) && is_remote(app)) {
             let reason = cause_of_absence(pools, |other| other == app);
-            return Err(format!("it does not reach {app} on {node}{reason}{}{TRY_AGAIN}", version_hint(roster, node)));
+            let hint = version_hint(roster, node);
+            return Err(Obstacle::Pending(format!("it does not reach {app} on {node}{reason}{hint}{TRY_AGAIN}")));
         }
 
         let Some(missing) = self.tunnels.difference(tunnels).next() else { return Ok(()) };
         let member = roster.members.iter().find(|one| one.pass.as_ref().is_some_and(|pass| pass.digest() == *missing));
-        Err(match member.and_then(|member| member.name.as_ref()) {
+        Err(Obstacle::Pending(match member.and_then(|member| member.name.as_ref()) {
             Some(node) => format!("{node} has no tunnel to it{}{TRY_AGAIN}", version_hint(roster, node)),
             None => format!("a backend that had a tunnel does not respond to it{TRY_AGAIN}"),
-        })
+        }))
     }
 
     fn failed_trials(&self, pools: &Pools, roster: &Roster, outcomes: &Outcomes) -> Vec<Obstacle> {
@@ -343,25 +347,26 @@ impl Offered {
 
     /// Checks during an upgrade that each application that was ready in the old process passes its health check in the
     /// new one.
-    pub(crate) fn check_health(&self, reports: &[LocalAppReport]) -> Result<(), String> {
+    pub(crate) fn check_health(&self, reports: &[LocalAppReport]) -> Result<(), Failure> {
         let is_lost = |one: &&LocalAppReport| one.state == AppState::Starting && self.apps.contains(&one.app.name);
         let Some(LocalAppReport { app, reason, .. }) = reports.iter().find(is_lost) else { return Ok(()) };
 
         let reason = reason.as_ref().map_or_default(|reason| format!(" ({reason})"));
-        Err(format!("{} fails its health check there{reason}", app.name))
+        Err(format!("{} fails its health check there{reason}", app.name).into())
     }
 
     /// Checks during an upgrade that each balancer that had the old process's offer has received the new process's
     /// offer. A balancer that has not responded may have died meanwhile, so it is skipped if another balancer has the
     /// offer.
-    pub(crate) fn check_contact(&self, join: &JoinReport) -> Result<(), String> {
+    pub(crate) fn check_contact(&self, join: &JoinReport) -> Result<(), Failure> {
         let is_expected = |name: &&NodeName| join.has_offer.is_empty() || join.feedback.contains_key(*name);
         let Some(name) = self.balancers.difference(&join.has_offer).find(is_expected) else { return Ok(()) };
 
         Err(format!(
             "its offer does not reach balancer {name}. Check that both have the same cluster key and name, and read \
              \"Upgrading\" in the changelog"
-        ))
+        )
+        .into())
     }
 
     /// Whether each balancer that had the old process's offer has responded to the new process.
@@ -371,7 +376,7 @@ impl Offered {
 
     /// Checks that the new process has a tunnel to each running balancer that had one from the old process, or that may
     /// need one now. `connected` has the gossip addresses of the balancers that have accepted it.
-    pub(crate) fn check_tunnels(&self, roster: &Roster, connected: &BTreeSet<SocketAddr>) -> Result<(), String> {
+    pub(crate) fn check_tunnels(&self, roster: &Roster, connected: &BTreeSet<SocketAddr>) -> Result<(), Failure> {
         let is_needed = |address: &SocketAddr| self.tunnels.as_ref().is_none_or(|old| old.contains(address));
         let is_missing = |(_, address): &(&NodeName, SocketAddr)| is_needed(address) && !connected.contains(address);
 
@@ -380,7 +385,8 @@ impl Offered {
                 "balancer {name} does not accept its tunnel: allow TCP {} to {}",
                 address.port(),
                 address.ip()
-            )),
+            )
+            .into()),
             None => Ok(()),
         }
     }
@@ -394,20 +400,20 @@ impl Offered {
 
     /// Checks that no balancer refuses, or cannot reach, an application that worked before the upgrade. After an error,
     /// the caller must not wait and check again, because requests are already failing.
-    pub(crate) fn check_feedback(&self, join: &JoinReport) -> Result<(), String> {
+    pub(crate) fn check_feedback(&self, join: &JoinReport) -> Result<(), Failure> {
         self.apps.iter().find_map(|app| obstacle(join, app)).map_or(Ok(()), Err)
     }
 }
 
 /// Returns a message that says which balancer has reported that it cannot serve `app`, and why. Returns `None` if none
 /// has.
-fn obstacle(join: &JoinReport, app: &AppName) -> Option<String> {
+fn obstacle(join: &JoinReport, app: &AppName) -> Option<Failure> {
     let (balancer, problem) = join.offer_problems().find(|(_, problem)| match problem {
         OfferProblem::Refused(name, _) | OfferProblem::Unreachable(name, ..) => name == app,
         OfferProblem::NotFetched(_) => true,
         _ => false,
     })?;
-    Some(format!("balancer {balancer} {problem}"))
+    Some(format!("balancer {balancer} {problem}").into())
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_model::app::{App, AppState, Promotion};
 use scrimp_model::name::{AppName, NodeName};
 use scrimp_model::pool::{PrimaryChoice, next_primary_term, next_standby};
@@ -286,7 +287,7 @@ fn to_text(databases: &BTreeMap<AppName, Terms>) -> String {
 }
 
 /// Parses the result of [`to_text`]. Fails if the line `end` is missing, which means that the file is truncated.
-fn from_text(text: &str) -> Result<BTreeMap<AppName, Terms>, String> {
+fn from_text(text: &str) -> Result<BTreeMap<AppName, Terms>, Failure> {
     if !text.lines().any(is_last_line) {
         return Err(scrimp_model::wire::DAMAGED.into());
     }

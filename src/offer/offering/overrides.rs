@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use scrimp_model::Failure;
 use scrimp_model::app::AppState;
 use scrimp_model::name::AppName;
 use scrimp_sys::state_file::{StateFile, Stored};
@@ -69,7 +70,7 @@ impl Overrides {
 
     /// Parses the result of [`Overrides::to_text`]. Fails if the line `end` is missing, which means that the file is
     /// truncated.
-    pub(super) fn from_text(text: &str) -> Result<Self, String> {
+    pub(super) fn from_text(text: &str) -> Result<Self, Failure> {
         if !text.lines().any(is_last_line) {
             return Err(scrimp_model::wire::DAMAGED.into());
         }

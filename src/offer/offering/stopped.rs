@@ -14,7 +14,7 @@ use scrimp_config::AppConfig;
 use scrimp_model::app::{App, AppState, Protocol};
 use scrimp_model::name::{NodeName, Port};
 use scrimp_model::ready_path::{self, BODY_BYTES_MAX, Identity};
-use scrimp_model::wire;
+use scrimp_model::{Failure, wire};
 use scrimp_report::{JoinReport, LocalAppReport};
 use scrimp_sys::http_client::{Client, Route};
 use scrimp_sys::probe::test_connect;
@@ -57,8 +57,9 @@ fn to_json(balancers: Vec<DirectBalancer>) -> String {
     serde_json::to_string(&Saved { version: FORMAT_VERSION, balancers }).unwrap_or_default()
 }
 
-fn from_json(text: &str) -> Result<Vec<DirectBalancer>, String> {
-    wire::decode_stored(text.as_bytes(), FORMAT_VERSION).map(|saved: Saved| saved.balancers)
+fn from_json(text: &str) -> Result<Vec<DirectBalancer>, Failure> {
+    let saved: Saved = wire::decode_stored(text.as_bytes(), FORMAT_VERSION)?;
+    Ok(saved.balancers)
 }
 
 impl Offering {

@@ -6,6 +6,8 @@ use rustix::process::geteuid;
 use scrimp_sys::users::{self, GROUP, PROGRAM_USER, User};
 use serde::{Deserialize, Serialize};
 
+use super::CommandError;
+
 /// A user to run a program as, other than the user of this process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Account {
@@ -17,19 +19,21 @@ pub(super) struct Account {
 
 impl Account {
     /// Returns the user for the value of `program.user`, or `None` if the program keeps the user of this process.
-    pub(super) fn choose(name: Option<&str>) -> Result<Option<Self>, String> {
+    pub(super) fn choose(name: Option<&str>) -> Result<Option<Self>, CommandError> {
         let default = || (users::can_change_user() && users::user(PROGRAM_USER).is_some()).then_some(PROGRAM_USER);
         let Some(name) = name.or_else(default) else { return Ok(None) };
 
         let create = format!("useradd --system --user-group --create-home {name}");
-        let user = users::user(name).ok_or_else(|| format!("there is no user {name}: create it with `{create}`"))?;
+        let Some(user) = users::user(name) else {
+            return Err(CommandError::User(format!("there is no user {name}: create it with `{create}`")));
+        };
         let groups = users::groups_of(name);
 
         if let Some(reason) = why_privileged(&user, &groups) {
-            return Err(format!(
+            return Err(CommandError::User(format!(
                 "the user {name} {reason}, so the program could read the key and use the admin socket: specify a user \
                  of its own, such as {PROGRAM_USER}"
-            ));
+            )));
         }
         if user.id == geteuid().as_raw() {
             return Ok(None);

@@ -32,7 +32,7 @@ const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 /// The first reason why the program could not start. Checking a program of another user also fails if this process
 /// cannot change users.
 pub fn check(config: &ProcessConfig, inherited: Vec<(OsString, OsString)>) -> Result<(), CommandError> {
-    let account = Account::choose(config.user.as_deref()).map_err(CommandError::User)?;
+    let account = Account::choose(config.user.as_deref())?;
     ProcessSpec::read(config.clone(), account, inherited, HiddenLine::Refuse).map(drop)
 }
 
@@ -42,7 +42,7 @@ pub fn check(config: &ProcessConfig, inherited: Vec<(OsString, OsString)>) -> Re
 /// # Errors
 /// Like [`check`].
 pub fn become_program(config: ProcessConfig, inherited: Vec<(OsString, OsString)>) -> Result<Infallible, CommandError> {
-    let account = Account::choose(config.user.as_deref()).map_err(CommandError::User)?;
+    let account = Account::choose(config.user.as_deref())?;
     let spec = ProcessSpec::new(config, account, inherited)?;
 
     setsid().map_err(|error| spec.explain(error.into()))?;

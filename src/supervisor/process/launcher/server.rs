@@ -309,7 +309,7 @@ impl Server {
     /// Checks `config`, and stores it as the next settings of the program `name`. Returns whether the program runs as
     /// another user.
     fn read(&mut self, name: ProgramName, config: ProcessConfig) -> Result<bool, CommandError> {
-        let account = Account::choose(config.user.as_deref()).map_err(CommandError::User)?;
+        let account = Account::choose(config.user.as_deref())?;
 
         // Run a command as another user only if a protected configuration file has it. A command for the node's own
         // user needs no check, because the node could start it without the launcher.
