@@ -23,9 +23,11 @@ use output::{Outcome, OutputClosed, Printer, Start};
 use processes::Processes;
 use scrimp_admin::view::{ErrorsView, StatusView};
 use scrimp_config::args;
+use scrimp_model::deploy::DeployOutcome;
+use scrimp_report::events::EventsView;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::ClientError;
+use crate::client::{Client, ClientError};
 use crate::drain::{Signals, post_restart};
 use crate::ui::forwarder::Forwarder;
 use crate::write_out;
@@ -249,9 +251,10 @@ impl Tour<'_> {
         self.processes.install(name, Release { version: BAD_VERSION, fault: Some(fault) })?;
         self.printer.print(&format!("{name}: deploying, with a watch of {BAD_WATCH:?}"))?;
 
-        let reason = match post_restart(&self.processes.node(name), None, Some(BAD_WATCH), TIMEOUT).await {
+        let node = self.processes.node(name);
+        let reason = match post_restart(&node, None, Some(BAD_WATCH), TIMEOUT).await {
             Ok(text) => anyhow::bail!("{name} has kept the bad version: {text}"),
-            Err(ClientError::Refused { message, .. }) if message.contains("serves again") => message,
+            Err(ClientError::Refused { message, .. }) if has_rolled_back(&node).await => message,
             Err(error) => return Err(error).context(format!("the bad version got no request on {name}")),
         };
 
@@ -302,4 +305,11 @@ impl Tour<'_> {
         let balancer = self.processes.balancer();
         load::poll(|| async { balancer.status().await.is_ok_and(|status| condition(&status)) }).await
     }
+}
+
+/// Returns whether the last deploy of the backend `node` was rolled back.
+async fn has_rolled_back(node: &Client) -> bool {
+    let Ok(EventsView { events, .. }) = node.get("/v1/events").await else { return false };
+    let last = events.into_iter().rev().find_map(|event| event.deploy);
+    last.is_some_and(|deploy| deploy.outcome == DeployOutcome::RolledBack)
 }
