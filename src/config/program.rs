@@ -9,6 +9,7 @@ use clap::Parser as _;
 use scrimp_model::name::{ProgramName, Release, SiteName};
 use scrimp_model::redact;
 use scrimp_model::version::VERSION;
+use scrimp_model::worker::ProgramKind;
 use serde::{Deserialize, Serialize};
 
 use super::app::PositionedApp;
@@ -51,6 +52,16 @@ pub struct ProgramConfig {
     /// Identifies the last edit of the site's release in place, so that a deploy restarts the program for it. `None` if
     /// there was none.
     pub edit_id: Option<String>,
+}
+
+impl ProgramConfig {
+    /// Returns the kind of this program among `apps`. It is not a field, because a reload can add or remove the
+    /// applications of a running program without changing its settings.
+    #[must_use]
+    pub fn kind(&self, apps: &[AppConfig]) -> ProgramKind {
+        let has_app = apps.iter().any(|app| app.program.as_ref() == Some(&self.name));
+        if has_app { ProgramKind::Server } else { ProgramKind::Worker }
+    }
 }
 
 /// When a program that has exited is started again. The words of `--restart` are those of systemd's `Restart=`.

@@ -14,6 +14,15 @@ pub const WORKERS_MAX: usize = 128;
 /// Maximum number of a node's workers that a balancer of scrimp 0.10 reads.
 pub const OLD_WORKERS_MAX: usize = 32;
 
+/// What a program is for. That decides how it is stopped, replaced and monitored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProgramKind {
+    /// It serves applications, which drain before it stops.
+    Server,
+    /// It runs jobs in the background, and may finish the current one before it stops.
+    Worker,
+}
+
 /// A background program that serves no application, such as a queue consumer, as its node lists it in its offer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Worker {
