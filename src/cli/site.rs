@@ -1,9 +1,11 @@
 //! `scrimp deploy`, `add` and `delete`: change one site of this machine, all or nothing.
 //!
-//! The commands differ only in where the site's text comes from. The backend's steps are in `node/backend/deploy.rs`.
+//! The commands differ only in where the site's text comes from. This file checks the change, and [`driver`]
+//! executes it.
 
 mod access;
 mod dotenv;
+mod driver;
 mod files;
 mod fingerprint;
 mod opened;
@@ -17,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use driver::{Driver, Success};
 use files::SiteFiles;
 use fingerprint::Fingerprint;
 use scrimp_config::{Config, ConfigErrors, EDIT_ID_PREFIX, ETC, Purpose, SiteFile, args, check_default_user};
@@ -25,18 +28,14 @@ use scrimp_model::member::Role;
 use scrimp_model::name::SiteName;
 use scrimp_offer::DRAIN_TIMEOUT;
 use scrimp_report::log;
-use scrimp_report::requests::{DeployStep, UNCHANGED};
 use scrimp_supervisor::process;
 use variables::GivenVariables;
 
-use super::client::{Client, ClientError};
-use super::drain::{self, Signals};
+use super::client::Client;
+use super::drain::Signals;
 use super::service::Unit;
 use super::setup::{self, Setup, ports, program, services};
-use super::{ExitReason, ask, run, write_out};
-
-/// Timeout for one deploy step on the backend. It is only a safety net: each wait within a step has a shorter timeout.
-const STEP_TIMEOUT: Duration = Duration::from_hours(48);
+use super::{ExitReason, ask, write_out};
 
 /// A new version of a site.
 struct Change<'a> {
@@ -202,55 +201,16 @@ impl Change<'_> {
 
         files.write_candidate(&self.site, self.variables.as_deref())?;
         let checked = self.check()?;
-        let RunningNodes { balancer, backend } = self.nodes(&checked).await?;
+        let nodes = self.nodes(&checked).await?;
         let old = SiteFile { text: files.installed_text(), ..self.site.clone() };
         let opened = opened::lines(&old, &checked.new);
 
-        let mut migration = "The command after -- has not run.";
-        let applied = tokio::select! {
-            applied = self.apply(backend.as_ref(), &checked.new, &files, &mut migration) => applied,
-            _ = signals.next() => {
-                files.release_candidate();
-                Err(anyhow!("interrupted").into())
-            }
-        };
-        let migration = if self.migration.is_empty() { String::new() } else { format!(" {migration}") };
-
-        let saved = match applied {
-            Ok(false) => Ok(UNCHANGED),
-            Ok(true) => self.save(&files).map(|()| done).context("the step `save` has failed"),
-            Err(ExitReason::Failed(error)) => Err(error),
-            Err(rejection) => return Err(rejection),
+        let result = match Driver::new(self, &checked.new, old, &nodes, &mut files).run(&mut signals).await? {
+            Success::Changed => done,
+            Success::Unchanged => "unchanged",
         };
 
-        // Saving can fail after it has replaced the site's file. The backend must then run that file too.
-        let is_saved = saved.is_ok() || files.installed_text() != old.text;
-        let last_step = if is_saved { DeployStep::Finish } else { DeployStep::RollBack };
-        let finished = self.step(backend.as_ref(), last_step).await;
-        let incomplete = || format!("{name} is saved, but may not be in use: run this command again");
-        let result = saved.map_err(|error| match &finished {
-            _ if is_saved => anyhow!("{error:#}\n{}.{migration}", incomplete()),
-            Ok(report) if report.is_empty() => anyhow!("{error:#}\n{name} is as it was before.{migration}"),
-            Ok(report) => anyhow!("{error:#}\n{report}\n{name} is as it was before.{migration}"),
-            Err(rollback) => anyhow!(
-                "{error:#}\nThe rollback has failed too: {rollback}\nThe next start of the backend runs the old {name}.{migration}"
-            ),
-        })?;
-
-        let report = finished.with_context(incomplete)?;
-        if backend.is_some() {
-            report.lines().for_each(log::print_error);
-        }
-
-        if let Some(balancer) = balancer {
-            if backend.is_some() || result == UNCHANGED {
-                update_balancer(&balancer, name).await.with_context(incomplete)?;
-            } else {
-                update_or_restore(&balancer, &files, &old).await?;
-            }
-        }
-
-        self.print_template_warnings(&checked.new, backend.is_some());
+        self.print_template_warnings(&checked.new, nodes.backend.is_some());
         opened.iter().for_each(|line| say(line));
         say(&format!("{name}: {result}"));
         Ok(())
@@ -270,14 +230,6 @@ impl Change<'_> {
                 log::print_error(format_args!("warning: {warning}"));
             }
         }
-    }
-
-    fn save(&self, files: &SiteFiles) -> anyhow::Result<()> {
-        if let Some(directory) = self.release {
-            release::flush(directory)?;
-        }
-
-        files.save(&self.site, self.variables.as_deref())
     }
 
     /// Runs all checks that need no running node. They use the files on disk, so that the saved site cannot make the
@@ -387,73 +339,6 @@ impl Change<'_> {
 
         Ok(RunningNodes { balancer, backend })
     }
-
-    /// Runs the user's migration command, and makes the backend run the site's new version. Returns `false` if nothing
-    /// has changed. Updates `migration` with a sentence about how far that command got, for an error message.
-    async fn apply(
-        &self,
-        backend: Option<&Client>,
-        new: &Config,
-        files: &SiteFiles,
-        migration: &mut &'static str,
-    ) -> Result<bool, ExitReason> {
-        let prepared = self.step(backend, DeployStep::Prepare).await.map_err(|error| match error {
-            ClientError::Refused { message, status: http::StatusCode::UNPROCESSABLE_ENTITY } => {
-                ExitReason::Invalid(format!("{message}\nNothing has changed."))
-            }
-            error => anyhow!("the step `check` has failed: {error}").into(),
-        })?;
-
-        let is_saved =
-            if self.site.text.is_empty() { !files.exists() } else { files.installed_text() == self.site.text };
-        if is_saved && prepared == UNCHANGED {
-            if !self.migration.is_empty() {
-                log::print_error("This release runs already, so the migration is skipped. `scrimp run` can run it.");
-            }
-            return Ok(false);
-        }
-
-        self.step(backend, DeployStep::DryRun).await.context("the step `check` has failed")?;
-
-        let first = new.programs.iter().find(|program| program.site.as_ref() == Some(&self.site.name));
-        if let Some(program) = first
-            && !self.migration.is_empty()
-        {
-            log::print_error(format_args!(
-                "running {} with the user and variables of {}",
-                self.migration[0].display(),
-                program.name
-            ));
-
-            *migration = "The migration has not finished, and its changes are not undone.";
-            run::migrate(&self.site.name, &program.name, self.migration, &files.lock)
-                .await
-                .context("the step `migrate` has failed")?;
-            *migration = "The migration ran, and is not undone.";
-        }
-
-        let report = self.step(backend, DeployStep::Apply).await.context("the step `restart` has failed")?;
-        if backend.is_some() {
-            say(&report);
-        }
-
-        Ok(true)
-    }
-
-    /// Makes the backend take a step of the deploy, and prints its progress. Without a backend, returns [`UNCHANGED`].
-    async fn step(&self, backend: Option<&Client>, step: DeployStep) -> Result<String, ClientError> {
-        let Some(node) = backend else { return Ok(UNCHANGED.to_owned()) };
-
-        let site = &self.site.name;
-        let deadline = self.deadline.as_millis();
-        let watch = self.watch.map_or_default(|watch| format!("&watch={}ms", watch.as_millis()));
-        let path = format!("/v1/deploy?site={site}&step={}&deadline={deadline}ms{watch}", step.as_str());
-
-        tokio::select! {
-            response = node.post_within(&path, STEP_TIMEOUT) => response,
-            never = drain::show_progress(node, None) => match never {},
-        }
-    }
 }
 
 /// Returns the client for this machine's node with `role`. A configured admin address belongs only to the node with the
@@ -463,31 +348,5 @@ async fn node_client(config: &Config, role: Role) -> Result<Client, ExitReason> 
         ask::client(&args::Client::default()).await
     } else {
         Ok(setup::client(role))
-    }
-}
-
-/// Makes the balancer apply the saved file of the site `name`. Returns its message.
-async fn update_balancer(balancer: &Client, name: &SiteName) -> Result<String, ClientError> {
-    let path = format!("/v1/deploy?site={name}&step={}", DeployStep::Finish.as_str());
-    balancer.post(&path).await
-}
-
-/// Updates the balancer after a site was saved on a machine that runs no backend, and restores the `old` site file if
-/// that fails. Unlike a backend, a balancer cannot try a change before it is saved, so this is its first test.
-async fn update_or_restore(balancer: &Client, files: &SiteFiles, old: &SiteFile) -> Result<(), ExitReason> {
-    match update_balancer(balancer, &old.name).await {
-        Ok(report) => {
-            say(&report);
-            Ok(())
-        }
-        Err(error) => {
-            files.save(old, None)?;
-
-            // A balancer that refuses a site stays unchanged. After a timeout, it may have applied the site.
-            if !matches!(error, ClientError::Refused { .. }) {
-                let _ = update_balancer(balancer, &old.name).await;
-            }
-            Err(anyhow!("{error}\n{} is as it was before.", old.name).into())
-        }
     }
 }

@@ -1,5 +1,6 @@
 //! The requests that the admin API passes to other parts of the node. Each has a channel for its reply.
 
+use std::fmt;
 use std::time::Duration;
 
 use scrimp_model::Failure;
@@ -135,6 +136,35 @@ pub struct DeployRequest {
 
 /// The reply to [`DeployStep::Prepare`] if the backend already runs the site as it is to be deployed.
 pub const UNCHANGED: &str = "unchanged";
+
+/// The result of a step of a deploy. `Display` and `From` convert it to and from the field `message` of the admin API.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StepReply {
+    /// [`DeployStep::Prepare`] has found that the backend already runs the site as it is to be deployed.
+    Unchanged,
+    /// The lines to print. May be empty.
+    Output(String),
+}
+
+impl StepReply {
+    /// The encoding of [`Self::Unchanged`]. Version 0.10.0 sends and expects this word, so it must never change.
+    const UNCHANGED: &str = "unchanged";
+}
+
+impl fmt::Display for StepReply {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Unchanged => Self::UNCHANGED,
+            Self::Output(lines) => lines,
+        })
+    }
+}
+
+impl From<String> for StepReply {
+    fn from(field: String) -> Self {
+        if field == Self::UNCHANGED { Self::Unchanged } else { Self::Output(field) }
+    }
+}
 
 /// A step of `POST /v1/deploy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
