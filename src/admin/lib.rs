@@ -40,6 +40,7 @@ pub use invitations::InvitationRequest;
 use parking_lot::Mutex;
 pub use recorder::Recorder;
 pub use routes::{VERSION_HEADER, is_ip_or_localhost};
+use scrimp_model::Failure;
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Role, Roster};
 use scrimp_model::name::{DomainPattern, NodeName};
@@ -82,7 +83,7 @@ pub struct NodeInfo {
 }
 
 /// The channel for the reply to `POST /v1/reload`: a summary of the changes, or the reason why nothing was changed.
-pub type ReloadReply = oneshot::Sender<Result<String, String>>;
+pub type ReloadReply = oneshot::Sender<Result<String, Failure>>;
 
 /// The problem of a balancer that is leaving: it keeps serving while its clients move to other balancers. `scrimp
 /// drain` shows the problem's text as its progress.

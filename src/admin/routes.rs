@@ -461,7 +461,7 @@ async fn reload(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Res
 
     match timeout(RELOAD_TIMEOUT, replied).await {
         Ok(Ok(Ok(message))) => Json(DoneView { message }).into_response(),
-        Ok(Ok(Err(error))) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
+        Ok(Ok(Err(error))) => failure(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()),
         Ok(Err(_)) => shutting_down(),
         Err(_) => failure(
             StatusCode::GATEWAY_TIMEOUT,

@@ -11,10 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use deploy::Deployment;
+use deploy::{DeployError, Deployment};
 use scrimp_admin::{ReloadReply, same_except_programs};
 use scrimp_config::{AppConfig, Config, Engine, Reread, check_permissions};
 use scrimp_failover::probes::witness::Witness;
+use scrimp_model::Failure;
 use scrimp_model::app::AppState;
 use scrimp_model::member::Role;
 use scrimp_model::name::ProgramName;
@@ -210,8 +211,8 @@ impl Backend {
         let launcher = Launcher::inherit().context("cannot use the launcher of the old process")?.or(launcher);
 
         // 2. Choose the ports of the applications, and start their file servers and health checks.
-        let apps = handover.continue_in(&mut node.config).map_err(anyhow::Error::msg)?;
-        let file_servers = FileServers::default().next(&apps).map_err(anyhow::Error::msg)?;
+        let apps = handover.continue_in(&mut node.config)?;
+        let file_servers = FileServers::default().next(&apps)?;
         if let Err(warning) = scrimp_offer::files::check_php(&apps) {
             warn!("{warning}");
         }
@@ -395,9 +396,9 @@ impl Backend {
     }
 
     /// Applies a renewed key, and leaves the edits of all other files for a reload. Returns the message for the user.
-    async fn reload_key(&mut self) -> Result<String, String> {
+    async fn reload_key(&mut self) -> Result<String, Failure> {
         if self.deployment.is_some() {
-            return Err(deploy::IN_PROGRESS.to_owned());
+            return Err(DeployError::InProgress.into());
         }
 
         let saved = (self.read_config)(Reread::All).map_err(|errors| errors.to_string())?;
@@ -422,12 +423,12 @@ impl Backend {
         check_permissions(&offering.apps(), &used, &new).map_err(Refusal::only_of_reload)?;
         let listeners = uses.get().next(&new.uses);
         if let Some(error) = listeners.error(&used) {
-            return Err(Refusal::only_of_reload(error.to_string()));
+            return Err(Refusal::only_of_reload(error));
         }
 
         let apps = programs.state().continue_in(&mut new).map_err(Refusal::only_of_reload)?;
         let retired = programs.check(&new, &apps).map_err(Refusal::only_of_reload)?;
-        offering.check_apps(&apps, &retired)?;
+        offering.check_apps(&apps, &retired).map_err(Failure::from)?;
         offering.check_workers(&new).map_err(Refusal::only_of_reload)?;
 
         // Check only new directories, so that an uploaded PHP script blocks no reload and no rollback.
@@ -523,7 +524,7 @@ impl Backend {
                 "the configuration adds or removes a program: run `scrimp reload` first"
             );
             if let Ok(new) = (self.read_config)(Reread::All) {
-                self.check_releases(&new).map_err(anyhow::Error::msg)?;
+                self.check_releases(&new)?;
             }
 
             // Save the list of drained applications again, in case its file is damaged. If the new process could not

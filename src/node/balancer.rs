@@ -26,6 +26,7 @@ use scrimp_acme::Inbox;
 use scrimp_acme::certificate_files::{Snapshot, Watcher};
 use scrimp_config::{Config, LbConfig, Mode, Reread};
 use scrimp_generate::{TemplateSource, workers};
+use scrimp_model::Failure;
 use scrimp_model::app::AppState;
 use scrimp_model::member::Role;
 use scrimp_model::name::SiteName;
@@ -33,7 +34,7 @@ use scrimp_model::shared_settings::SharedSetting;
 use scrimp_offer::{DRAIN_TIMEOUT, listed, offering};
 use scrimp_replication::removals;
 use scrimp_report::ConfigReport;
-use scrimp_report::requests::{DeployRequest, DeployStep};
+use scrimp_report::requests::{DeployRequest, DeployStep, StepReply};
 use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::{AliasListeners, Broker, ExternalProxy};
 use tokio::sync::{mpsc, watch};
@@ -146,7 +147,8 @@ impl Balancer {
     /// Reads the configuration again and applies it. Returns the message for the user, and the new state of the files.
     async fn reload(&mut self, read_config: &ReadConfig) -> Result<(String, ConfigReport), Refusal> {
         let (new, note, report) = read_again(&self.node.config, Role::Balancer, read_config)?;
-        listed::check_input(&routing::listed_apps(&new), self.is_successor).map_err(|error| error.to_string())?;
+        listed::check_input(&routing::listed_apps(&new), self.is_successor)
+            .map_err(|error| Failure::from(error.to_string()))?;
 
         // Begin with the steps that can refuse the new configuration.
         let certificate_files = Snapshot::take(&new.lb.proxy.certificates, &new.lb.proxy.backend_tls).await;
@@ -170,15 +172,15 @@ impl Balancer {
     /// Takes the last step of a deploy on this machine, and sends the result to the command.
     async fn deploy(&mut self, DeployRequest { site, step, reply, .. }: DeployRequest, read_config: &ReadConfig) {
         let outcome = match step {
-            DeployStep::Finish => self.reload_site(&site, read_config).await,
-            _ => Err("this node is a balancer, and only a backend can try a site before it is saved".to_owned()),
+            DeployStep::Finish => self.reload_site(&site, read_config).await.map(StepReply::Output),
+            _ => Err("this node is a balancer, and only a backend can try a site before it is saved".into()),
         };
         let _ = reply.send(outcome);
     }
 
     /// Applies the saved file of one site, and no edit of another file. Returns the message for the user. After an
     /// error, nothing has changed.
-    async fn reload_site(&mut self, site: &SiteName, read_config: &ReadConfig) -> Result<String, String> {
+    async fn reload_site(&mut self, site: &SiteName, read_config: &ReadConfig) -> Result<String, Failure> {
         let new = read_config(Reread::File { running: &self.node.config, site: Some(site) });
         let new = new.map_err(|errors| self.node.explain_site_errors(&errors, read_config))?;
         listed::check_input(&routing::listed_apps(&new), self.is_successor).map_err(|error| error.to_string())?;

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 
 use scrimp_admin::ReloadReply;
 use scrimp_config::{AppConfig, Config, ConfigErrors, Reread, check_reload, restart_needed};
+use scrimp_model::Failure;
 use scrimp_model::key::ClusterKey;
 use scrimp_model::key::KeyId;
 use scrimp_model::member::{Member, Role};
@@ -21,24 +22,24 @@ const NOT_RELOADED: &str = "the new configuration was not applied, the old one s
 /// Why a new configuration was not applied.
 #[derive(Clone)]
 pub(super) struct Refusal {
-    reason: String,
+    reason: Failure,
     /// Whether a restart with this configuration would fail too.
     blocks_start: bool,
 }
 
 impl Refusal {
-    pub(super) fn into_reason(self) -> String {
+    pub(super) fn into_reason(self) -> Failure {
         self.reason
     }
 
     /// Creates a refusal that concerns only the reload: a restart could apply the same configuration.
-    pub(super) fn only_of_reload(reason: String) -> Self {
-        Self { reason, blocks_start: false }
+    pub(super) fn only_of_reload(reason: impl Into<Failure>) -> Self {
+        Self { reason: reason.into(), blocks_start: false }
     }
 }
 
-impl From<String> for Refusal {
-    fn from(reason: String) -> Self {
+impl From<Failure> for Refusal {
+    fn from(reason: Failure) -> Self {
         Self { reason, blocks_start: true }
     }
 }
@@ -73,8 +74,8 @@ pub(super) fn read_again(
     role: Role,
     read_config: &ReadConfig,
 ) -> Result<(Config, String, ConfigReport), Refusal> {
-    let new = read_config(Reread::All).map_err(|config_errors| config_errors.to_string())?;
-    check_reload(old, &new).map_err(|reason| Refusal::only_of_reload(reason.to_owned()))?;
+    let new = read_config(Reread::All).map_err(|config_errors| Failure::from(config_errors.to_string()))?;
+    check_reload(old, &new).map_err(Refusal::only_of_reload)?;
 
     let changed = restart_needed(old, &new);
     let note = match changed.as_slice() {
@@ -94,7 +95,7 @@ pub(super) fn read_again(
 impl Node {
     /// Applies the cluster keys or the invited backend's credential of a new configuration. Returns a message for the
     /// user, which is empty if nothing has changed.
-    pub(super) async fn apply_keys(&mut self, new: &Config) -> Result<String, String> {
+    pub(super) async fn apply_keys(&mut self, new: &Config) -> Result<String, Failure> {
         let keys = &new.cluster.keys;
         if *keys == self.config.cluster.keys && new.cluster.invited == self.config.cluster.invited {
             return Ok(String::new());
@@ -158,6 +159,7 @@ impl Node {
                 Ok(message)
             }
             Err(Refusal { reason, blocks_start }) => {
+                let reason = reason.to_string();
                 warn!("{NOT_RELOADED}: {}", reason.replace('\n', "; "));
                 self.files.send_modify(|report| {
                     let report = Arc::make_mut(report);
@@ -165,7 +167,7 @@ impl Node {
                     report.error = Some(reason.clone());
                     report.blocks_start = blocks_start;
                 });
-                Err(format!("{NOT_RELOADED}:\n{reason}"))
+                Err(format!("{NOT_RELOADED}:\n{reason}").into())
             }
         };
 
@@ -197,13 +199,12 @@ impl Node {
 
     /// Adds a hint to the `errors` of a site if the files on disk have pending edits. The site may then conflict with
     /// settings that the user no longer sees in these files.
-    pub(super) fn explain_site_errors(&self, errors: &ConfigErrors, read_config: &ReadConfig) -> String {
-        match self.read_unedited(read_config) {
-            Some(_) => errors.to_string(),
-            None => {
-                format!("{errors}\nThis node runs the other files as it last read them: `scrimp reload` applies edits.")
-            }
-        }
+    pub(super) fn explain_site_errors(&self, errors: &ConfigErrors, read_config: &ReadConfig) -> Failure {
+        let hint = match self.read_unedited(read_config) {
+            Some(_) => "",
+            None => "\nThis node runs the other files as it last read them: `scrimp reload` applies edits.",
+        };
+        format!("{errors}{hint}").into()
     }
 
     /// Returns the names of up to 20 active members that have none of these cluster keys, and so would be cut off by a

@@ -95,7 +95,7 @@ impl Executable {
                 );
                 let failed = Problem::new(&path, &problem).with_remedy(&remedy);
                 FAILED.set([failed.logged_again_with_text()]);
-                (Err(format!("{problem}\nWhat to do: {remedy}")), None)
+                (Err(format!("{problem}\nWhat to do: {remedy}").into()), None)
             }
         };
 

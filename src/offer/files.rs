@@ -7,6 +7,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use scrimp_config::{AppConfig, FilesConfig};
 use scrimp_files::{Server, Site};
+use scrimp_model::Failure;
 use scrimp_model::app::{App, Rule};
 use scrimp_model::name::{PathPrefix, Port};
 use scrimp_sys::inherited::PassedSocket;
@@ -24,7 +25,7 @@ impl FileServers {
     ///
     /// # Errors
     /// If a port cannot be opened. The message reports the application, and suggests a fix.
-    pub fn next(&self, apps: &[AppConfig]) -> Result<Self, String> {
+    pub fn next(&self, apps: &[AppConfig]) -> Result<Self, Failure> {
         let mut servers = HashMap::new();
         for config in apps {
             let (Some(files), Some(address)) = (&config.files, address(config)) else { continue };
@@ -73,7 +74,7 @@ impl FileServers {
     ///
     /// # Errors
     /// If a port cannot be opened. No server starts in that case.
-    pub fn add(&mut self, apps: &[AppConfig]) -> Result<(), String> {
+    pub fn add(&mut self, apps: &[AppConfig]) -> Result<(), Failure> {
         self.servers.extend(Self::default().next(apps)?.servers);
         Ok(())
     }
@@ -105,7 +106,7 @@ impl FileServers {
 ///
 /// # Errors
 /// The message reports the application and the script, and suggests a fix.
-pub fn check_php<'a>(apps: impl IntoIterator<Item = &'a AppConfig>) -> Result<(), String> {
+pub fn check_php<'a>(apps: impl IntoIterator<Item = &'a AppConfig>) -> Result<(), Failure> {
     for AppConfig { app, files, .. } in apps {
         let Some(files) = files else { continue };
         scrimp_health::check_php(&files.directory, app)
@@ -126,7 +127,7 @@ pub(crate) fn address(config: &AppConfig) -> Option<SocketAddr> {
 ///
 /// # Errors
 /// The message reports the first application whose directory is inaccessible, and suggests a fix.
-pub fn check_directories<'a>(apps: impl IntoIterator<Item = &'a AppConfig>) -> Result<(), String> {
+pub fn check_directories<'a>(apps: impl IntoIterator<Item = &'a AppConfig>) -> Result<(), Failure> {
     for AppConfig { app, files, .. } in apps {
         let Some(FilesConfig { directory, release: Some(_), .. }) = files else { continue };
         directory.join(".").metadata().map_err(|error| {

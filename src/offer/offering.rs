@@ -27,11 +27,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-pub use drain::OwnFeedback;
+pub use drain::{OwnFeedback, StillInUse};
 use overrides::Overrides;
+pub use room::RoomError;
 use scrimp_config::AppConfig;
 use scrimp_gossip::Gossip;
 use scrimp_health::Target;
+use scrimp_model::Failure;
 use scrimp_model::app::{App, AppState, Offer, Promotion, Protocol};
 use scrimp_model::deploy::Deploys;
 use scrimp_model::member::{Member, Role, Roster};
@@ -385,7 +387,7 @@ impl Offering {
     ///
     /// # Errors
     /// If the offer would be too large for the balancers. Nothing changes in that case.
-    pub fn set_containers(&self, containers: Vec<AppConfig>) -> Result<(), String> {
+    pub fn set_containers(&self, containers: Vec<AppConfig>) -> Result<(), RoomError> {
         let last = self.apps.get();
         if last.containers != containers {
             room::check_configured(last.running.iter().chain(&containers))?;
@@ -400,7 +402,7 @@ impl Offering {
     ///
     /// # Errors
     /// If an offer with both the old and the new program would be too large for the balancers.
-    pub fn start_checking_next(&self, apps: Vec<AppConfig>) -> Result<(), String> {
+    pub fn start_checking_next(&self, apps: Vec<AppConfig>) -> Result<(), RoomError> {
         let mut next = self.next_apps();
         next.extend(apps);
 
@@ -428,7 +430,7 @@ impl Offering {
     ///
     /// # Errors
     /// If that takes longer than `limit`. The message reports one application that is not ready, and the reason.
-    pub async fn wait_for_next(&self, next: &[AppConfig], limit: Duration) -> Result<(), String> {
+    pub async fn wait_for_next(&self, next: &[AppConfig], limit: Duration) -> Result<(), Failure> {
         let mut reports = self.health.reports.clone();
 
         let is_ready = |report: &LocalAppReport| report.state == AppState::Ready && contains_app(next, &report.app);
@@ -442,7 +444,7 @@ impl Offering {
         let name = unready.map_or_else(String::new, |report| report.app.name.to_string());
         let reason = unready.and_then(|report| report.reason.clone());
         let reason = reason.unwrap_or_else(|| "its health check has not finished".into());
-        Err(format!("{name} does not respond within {limit:?}: {reason}. {SLOW_START_HINT}"))
+        Err(format!("{name} does not respond within {limit:?}: {reason}. {SLOW_START_HINT}").into())
     }
 
     /// Moves the applications to the ports that they have in `to`, and drains them at their current ports. Returns the

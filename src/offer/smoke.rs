@@ -19,6 +19,7 @@ use scrimp_config::AppConfig;
 use scrimp_health::smoke::send_request;
 use scrimp_judge::deploy::{SmokeStep, SmokeTrial, better_result};
 use scrimp_judge::visit::{Address, Comparison, Site, Visit, VisitStep};
+use scrimp_model::Failure;
 use scrimp_model::app::App;
 use scrimp_model::name::{AppName, SiteName};
 use scrimp_model::rollout::{Surroundings, Survey};
@@ -167,7 +168,7 @@ impl SmokeRun {
         started: &[AppConfig],
         replacement: Replacement,
         limit: Duration,
-    ) -> Result<Vec<String>, String> {
+    ) -> Result<Vec<String>, Failure> {
         let mut state = self.state.lock().await;
         for app in started {
             self.add(&mut state, app).await?;
@@ -194,7 +195,7 @@ impl SmokeRun {
     ///
     /// # Errors
     /// As for [`Self::check`].
-    pub async fn repeat(&self, limit: Duration) -> Result<(), String> {
+    pub async fn repeat(&self, limit: Duration) -> Result<(), Failure> {
         let mut state = self.state.lock().await;
         let State { pending, passed, .. } = &mut *state;
         pending.append(passed);
@@ -205,7 +206,7 @@ impl SmokeRun {
 
     /// Finds where a started application of the new version listens. For static files, starts a server of their own,
     /// because the running one must keep serving the old files.
-    async fn add(&self, state: &mut State, app: &AppConfig) -> Result<(), String> {
+    async fn add(&self, state: &mut State, app: &AppConfig) -> Result<(), Failure> {
         let name = &app.app.name;
         if state.locations.contains_key(name) {
             return Ok(());
@@ -234,7 +235,7 @@ impl SmokeRun {
         locations: &Locations,
         replacement: Replacement,
         deadline: Instant,
-    ) -> Result<Finding, String> {
+    ) -> Result<Finding, Failure> {
         let mut trial = SmokeTrial::new(deadline);
         let (failure, address) = loop {
             let Some((result, address)) = visit(&self.new, &page.comparison.new, locations).await else {
@@ -266,9 +267,11 @@ impl SmokeRun {
         let has_reference = !matches!(reference, PageResult::NotSent(_));
         match trial.record_result(reference, Instant::now()) {
             SmokeStep::Refused(_) if old_serves => {
-                Err(format!("{description}. The old {noun} passes, and keeps serving. {hint}"))
+                Err(format!("{description}. The old {noun} passes, and keeps serving. {hint}").into())
             }
-            SmokeStep::Refused(_) => Err(format!("{description}. The old {noun} has passed before the deploy. {hint}")),
+            SmokeStep::Refused(_) => {
+                Err(format!("{description}. The old {noun} has passed before the deploy. {hint}").into())
+            }
             SmokeStep::NoWorse(_) if page.is_asset_directory && matches!(failure, PageResult::Status(404, _)) => {
                 Ok(Finding::Passed)
             }
@@ -280,7 +283,7 @@ impl SmokeRun {
                 // get its certificate later.
                 let may_be_harmless = matches!(failure, PageResult::Status(..500, _) | PageResult::MissingHttps);
                 if !may_be_harmless && replacement != Replacement::RestartAlongside {
-                    return Err(format!("{description}. {hint}"));
+                    return Err(format!("{description}. {hint}").into());
                 }
 
                 let is_new_page = page.comparison.old.is_none() && !self.old.apps.is_empty();

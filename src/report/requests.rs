@@ -130,12 +130,9 @@ pub struct DeployRequest {
     pub limit: Duration,
     /// How long to monitor the new version, and roll it back if it is broken: see [`BackendRequest::watch`].
     pub watch: Option<Duration>,
-    /// Receives the message for the user.
-    pub reply: oneshot::Sender<Result<String, String>>,
+    /// Receives the result.
+    pub reply: oneshot::Sender<Result<StepReply, Failure>>,
 }
-
-/// The reply to [`DeployStep::Prepare`] if the backend already runs the site as it is to be deployed.
-pub const UNCHANGED: &str = "unchanged";
 
 /// The result of a step of a deploy. `Display` and `From` convert it to and from the field `message` of the admin API.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -40,6 +40,7 @@ use scrimp_config::args::EXIT_CONFIG;
 use scrimp_model::Failure;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::name::{Port, ProgramName};
+use scrimp_model::worker::ProgramKind;
 use scrimp_sys::procfs::Process;
 use serde::{Deserialize, Serialize};
 pub use spec::{become_program, check, find_program};
@@ -310,8 +311,11 @@ impl Program {
     /// Sends SIGTERM to the program, and SIGKILL to the processes that still run after `limit`. A child that has had no
     /// SIGTERM by then gets it first, and 5 s more. Returns the same status as [`Program::wait`]. If this is cancelled
     /// and called again, no process gets SIGTERM twice.
-    pub(crate) async fn stop(&mut self, limit: Duration, is_worker: bool) -> u8 {
-        let scope = if is_worker { Scope::Worker } else { Scope::Server };
+    pub(crate) async fn stop(&mut self, limit: Duration, kind: ProgramKind) -> u8 {
+        let scope = match kind {
+            ProgramKind::Server => Scope::Server,
+            ProgramKind::Worker => Scope::Worker,
+        };
         if self.terminate(limit, scope).await == Remaining::Spared {
             self.terminate(JOB_TIMEOUT, Scope::All).await;
         }

@@ -1,30 +1,29 @@
 //! Supervises one program of a backend: gives it free ports, restarts it with backoff, and replaces it without
 //! downtime.
 //!
-//! A program without applications is a worker. Two copies of a worker or of a database never run at the same time.
+//! Two copies of a worker or of a database never run at the same time.
 
 pub mod cohort;
 mod failing;
 mod gap;
+pub mod outcome;
 mod restart;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use anyhow::Context as _;
 use scrimp_config::{AppConfig, Config, ConfigErrors, ProgramConfig};
+use scrimp_deploy::restart::Purpose;
 use scrimp_model::Failure;
 use scrimp_model::app::AppState;
 use scrimp_model::backoff::Backoff;
-use scrimp_model::deploy::Deploy;
 use scrimp_model::name::{Port, ProgramName, Release};
-use scrimp_model::worker::Worker;
+use scrimp_model::worker::{ProgramKind, Worker};
 use scrimp_offer::DRAIN_TIMEOUT;
 use scrimp_offer::offering::{Offering, Run};
 use scrimp_offer::smoke::SmokeRun;
 use scrimp_report::events::EventLog;
-use scrimp_report::requests::BackendReply;
 use scrimp_report::{ProgramReport, ProgramState};
 use scrimp_sys::procfs::Process;
 use scrimp_sys::state_file::StateDirectory;
@@ -38,6 +37,8 @@ use tracing::{info, warn};
 
 use self::failing::FailingMark;
 use self::gap::Gap;
+use self::outcome::Record;
+pub(crate) use self::restart::Reply;
 use crate::process::{self, CommandError, Launcher, Program};
 
 /// Backoff before a program that has exited is started again.
@@ -114,14 +115,13 @@ pub struct Target {
     pub config: ProgramConfig,
     /// The applications of the program. Their `auto` ports are not chosen yet.
     pub apps: Vec<AppConfig>,
-    /// Whether this target restores the program as it was before a failed deploy. The program then starts as it would
-    /// after a reboot: without a smoke test, and without a trial period in which a failure causes a rollback.
-    pub is_rollback: bool,
+    /// Whether this is the new version of a deploy, or the one that stays at its end.
+    pub purpose: Purpose,
     /// The smoke test of the deploy, which the new program must pass. `None` in a rollback.
     pub smoke: Option<Arc<SmokeRun>>,
-    /// Collects the result of the restart, with its message. Only the deploy knows whether the whole site succeeds, so
-    /// the supervisor announces nothing itself.
-    pub results: watch::Sender<Vec<(Deploy, String)>>,
+    /// Collects the result of the restart. Only the deploy knows whether the whole site succeeds, so the supervisor
+    /// announces nothing itself.
+    pub records: watch::Sender<Vec<Record>>,
 }
 
 /// A request to a supervisor to replace its program.
@@ -136,7 +136,7 @@ pub(crate) struct RestartRequest {
     pub(crate) watch: Option<Duration>,
     /// The restart's place among those that take over together.
     pub(crate) member: cohort::Member,
-    pub(crate) reply: BackendReply,
+    pub(crate) reply: Reply,
 }
 
 /// Why a supervisor must stop its program.
@@ -336,8 +336,10 @@ impl ProgramSupervisor {
             warn!("stopping the removed program {name} after {DRAIN_TIMEOUT:?}, although {busy}");
         }
 
+        // The offer no longer shows the applications of a removed server as its own.
         let has_drained_apps = !retired.is_empty() || !kept.is_empty();
-        let status = self.stop_processes(!has_drained_apps && self.is_worker()).await;
+        let kind = if has_drained_apps { ProgramKind::Server } else { self.kind() };
+        let status = self.stop_processes(kind).await;
 
         if !retired.is_empty() {
             offering.remove_old(&retired).await;
@@ -355,7 +357,7 @@ impl ProgramSupervisor {
 
     /// Stops the current and all replaced processes without waiting for the balancers. Returns the exit status of the
     /// current process, or `None` if there is none.
-    async fn stop_processes(&mut self, is_worker: bool) -> Option<u8> {
+    async fn stop_processes(&mut self, kind: ProgramKind) -> Option<u8> {
         self.stop_retiring.cancel();
         if let Some(previous) = self.previous.take() {
             drop(self.retire(previous, Vec::new(), Duration::ZERO));
@@ -364,10 +366,10 @@ impl ProgramSupervisor {
         let mut status = None;
         if let Some(mut program) = self.program.take() {
             let ProgramConfig { name, stop_timeout, .. } = self.config.get();
-            if is_worker {
+            if kind == ProgramKind::Worker {
                 info!("waiting up to {stop_timeout:?} for the worker {name} to finish its job");
             }
-            status = Some(program.stop(stop_timeout, is_worker).await);
+            status = Some(program.stop(stop_timeout, kind).await);
         }
 
         while self.retiring.join_next().await.is_some() {}
@@ -377,7 +379,7 @@ impl ProgramSupervisor {
     /// Marks a worker that keeps exiting, and starts the timer that clears the mark.
     fn track_failing(&mut self) {
         let keeps_exiting = self.report.get().restarts >= FAILING_RESTARTS;
-        if keeps_exiting && self.is_worker() {
+        if keeps_exiting && self.kind() == ProgramKind::Worker {
             self.failing.set();
         }
 
@@ -392,10 +394,11 @@ impl ProgramSupervisor {
     async fn offer_worker(&self) {
         let ProgramReport { release, pid, failure, .. } = self.report.get();
         let was_started = pid.is_some() || failure.is_some();
+        let is_listed = was_started && self.kind() == ProgramKind::Worker;
         let worker =
             Worker { name: self.name(), site: self.config.get().site, release, is_failing: self.failing.is_set() };
 
-        self.shared.offering.set_worker(&self.name(), (was_started && self.is_worker()).then_some(worker)).await;
+        self.shared.offering.set_worker(&self.name(), is_listed.then_some(worker)).await;
     }
 
     fn check_obstacle(&self) -> Result<(), CommandError> {
@@ -434,12 +437,15 @@ impl ProgramSupervisor {
         self.shared.offering.apps().into_iter().filter(|app| app.program == name).collect()
     }
 
-    fn is_worker(&self) -> bool {
-        self.apps().is_empty()
+    fn kind(&self) -> ProgramKind {
+        self.config.get().kind(&self.shared.offering.apps())
     }
 
     fn stable_after(&self) -> Duration {
-        if self.is_worker() { WORKER_STABLE_AFTER } else { STABLE_AFTER }
+        match self.kind() {
+            ProgramKind::Server => STABLE_AFTER,
+            ProgramKind::Worker => WORKER_STABLE_AFTER,
+        }
     }
 
     /// Records in this node's offer which release and which OS user the newly started `program` runs with, for the
@@ -570,11 +576,11 @@ fn describe_status(status: u8) -> String {
 pub fn choose_ports(
     mut apps: Vec<AppConfig>,
     keep: impl Fn(&AppConfig) -> Option<Port>,
-) -> anyhow::Result<Vec<AppConfig>> {
+) -> Result<Vec<AppConfig>, Failure> {
     let mut reserved: Vec<Port> = apps.iter().map(|app| app.app.port).collect();
     for app in apps.iter_mut().filter(|app| app.has_auto_port) {
         let port = keep(app).or_else(|| process::free_port(&reserved));
-        app.app.port = port.with_context(|| format!("no port is free for application {}", app.app.name))?;
+        app.app.port = port.ok_or_else(|| format!("no port is free for application {}", app.app.name))?;
         reserved.push(app.app.port);
     }
     Ok(apps)

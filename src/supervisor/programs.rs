@@ -14,6 +14,8 @@ use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 pub use handover::Handover;
 use scrimp_config::{AppConfig, Config, ProgramConfig};
+use scrimp_deploy::restart::Purpose;
+use scrimp_model::Failure;
 use scrimp_model::app::AppState;
 use scrimp_model::name::{AppName, ProgramName};
 use scrimp_model::version::{HIGHER_LIMITS_SINCE, is_before};
@@ -27,7 +29,8 @@ use tracing::{error, info, warn};
 
 use crate::process::{CommandError, Launcher, kill_orphans};
 use crate::program::cohort::Member;
-use crate::program::{ProgramSupervisor, RestartRequest, Shared, StopReason, Target};
+use crate::program::outcome::{RestartError, RestartResult};
+use crate::program::{ProgramSupervisor, Reply, RestartRequest, Shared, StopReason, Target};
 
 /// Maximum number of queued restart requests for one program.
 const WAITING_MAX: usize = 8;
@@ -212,7 +215,7 @@ impl Programs {
     ///
     /// # Errors
     /// If an added program could not start, or a program to add or remove is busy. Nothing has changed in that case.
-    pub fn check(&mut self, new: &Config, apps: &[AppConfig]) -> Result<Vec<AppConfig>, String> {
+    pub fn check(&mut self, new: &Config, apps: &[AppConfig]) -> Result<Vec<AppConfig>, Failure> {
         let is_kept = |name: &ProgramName| new.programs.iter().any(|program| program.name == *name);
 
         // Find the programs that the reload would stop or start: those that are active but removed, and those that are
@@ -225,7 +228,7 @@ impl Programs {
             handle.is_active() != is_kept(&name) || becomes_database
         };
         if let Some(obstacle) = self.handles.iter().filter(is_changing).find_map(Handle::obstacle) {
-            return Err(obstacle);
+            return Err(obstacle.into());
         }
 
         self.check_launcher_limit(new.programs.len())?;
@@ -242,12 +245,13 @@ impl Programs {
     }
 
     /// Checks that the launcher can run `count` programs.
-    fn check_launcher_limit(&self, count: usize) -> Result<(), String> {
+    fn check_launcher_limit(&self, count: usize) -> Result<(), Failure> {
         match self.report.get().old_launcher {
             Some(version) if count > OLD_PROGRAMS_MAX && is_before(&version, HIGHER_LIMITS_SINCE) => Err(format!(
                 "the launcher is still version {version}, which runs at most {OLD_PROGRAMS_MAX} programs: run \
                  `systemctl restart scrimp-backend` first"
-            )),
+            )
+            .into()),
             _ => Ok(()),
         }
     }
@@ -262,7 +266,7 @@ impl Programs {
     }
 
     /// Checks that a new program can run alongside the current ones. `is_kept` tells which of these the reload keeps.
-    fn check_addition(&self, program: &ProgramConfig, is_kept: impl Fn(&ProgramName) -> bool) -> Result<(), String> {
+    fn check_addition(&self, program: &ProgramConfig, is_kept: impl Fn(&ProgramName) -> bool) -> Result<(), Failure> {
         let new = &program.name;
         for handle in &self.handles {
             let old = handle.name();
@@ -271,7 +275,7 @@ impl Programs {
             if is_renamed {
                 return Err(format!(
                     "the program {old} would run a second time as {new}: keep the name {old}, or add {new} when {old} has stopped"
-                ));
+                ).into());
             }
         }
         Ok(())
@@ -285,7 +289,7 @@ impl Programs {
         is_kept: impl Fn(&ProgramName) -> bool,
         old_apps: &[AppConfig],
         new_apps: &[AppConfig],
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         let new = &program.name;
         let is_database = has_database(new_apps, new);
 
@@ -306,7 +310,8 @@ impl Programs {
                 return Err(format!(
                     "the program {new} would start while {old} still runs, but a database has only one process: keep \
                      the name {old}, or remove {old} first, and add {new} when it has stopped"
-                ));
+                )
+                .into());
             }
         }
         Ok(())
@@ -366,12 +371,12 @@ impl Programs {
         self.handles.iter().any(|handle| is_selected(&handle.config.get()) && handle.obstacle().is_some())
     }
 
-    /// Returns whether a program already runs with the settings and ports that a deploy requests, so that the deploy
-    /// can skip its restart. The program must not be [busy](Self::is_busy).
+    /// Returns whether a program already runs with the settings `config` and the ports of its applications in `apps`,
+    /// so that a deploy can skip its restart. The program must not be [busy](Self::is_busy).
     ///
     /// # Errors
-    /// If the target could not start.
-    pub fn is_up_to_date(&self, Target { config, apps, is_rollback, .. }: &Target) -> Result<bool, String> {
+    /// If it could not start with these settings.
+    pub fn is_up_to_date(&self, config: &ProgramConfig, apps: &[AppConfig], purpose: Purpose) -> Result<bool, Failure> {
         let name = &config.name;
         let Some(handle) = self.handles.iter().find(|handle| handle.name() == *name) else { return Ok(false) };
         let Some(launcher) = &self.launcher else { return Ok(false) };
@@ -387,7 +392,7 @@ impl Programs {
             && !report.has_failed_trial;
 
         // A rollback skips the restart if the failed deploy has not changed the program, even if the program is down.
-        if *is_rollback {
+        if purpose == Purpose::Rollback {
             return Ok(is_same);
         }
 
@@ -400,11 +405,11 @@ impl Programs {
     }
 
     /// Describes why the launcher does not accept a program.
-    fn describe_rejection(&self, name: &ProgramName, error: &CommandError) -> String {
+    fn describe_rejection(&self, name: &ProgramName, error: &CommandError) -> Failure {
         let hint = self.report.get().old_launcher.map(|version| {
             format!(". The launcher of scrimp {version} has read the files: if they are correct, restart the backend")
         });
-        format!("program {name}: {error}{}", hint.unwrap_or_default())
+        format!("program {name}: {error}{}", hint.unwrap_or_default()).into()
     }
 
     /// Requests that the program of `target` is started or replaced, and returns a receiver for the result. Dropping
@@ -419,21 +424,22 @@ impl Programs {
         member: Member,
         limit: Duration,
         watch: Option<Duration>,
-    ) -> Result<oneshot::Receiver<Result<String, BackendError>>, String> {
+    ) -> Result<oneshot::Receiver<RestartResult>, Failure> {
         let name = target.config.name.clone();
         if self.handles.iter().all(|handle| handle.name() != name) {
-            let supervisor = self.supervisor(target.config.clone()).map_err(|error| error.to_string())?;
+            let supervisor = self.supervisor(target.config.clone()).map_err(|error| error.failure())?;
             self.add(supervisor);
         }
 
         let (reply, result) = oneshot::channel();
-        let request = RestartRequest { target: Some(target), deadline: limit, watch, member, reply };
+        let request =
+            RestartRequest { target: Some(target), deadline: limit, watch, member, reply: Reply::Deploy(reply) };
         if let Some(handle) = self.handles.iter().find(|handle| handle.name() == name)
             && handle.requests.try_send(request).is_ok()
         {
             return Ok(result);
         }
-        Err(format!("too many restarts of {name} are waiting"))
+        Err(format!("too many restarts of {name} are waiting").into())
     }
 
     /// Runs the supervisors until there is an event for the node. This is cancellation safe.
@@ -491,10 +497,15 @@ impl Programs {
             return;
         };
 
-        let request = RestartRequest { target: None, deadline: limit, watch, member: Member::alone(), reply };
+        let request = RestartRequest {
+            target: None,
+            deadline: limit,
+            watch,
+            member: Member::alone(),
+            reply: Reply::Client(reply),
+        };
         if let Err(full) = handle.requests.try_send(request) {
-            let text = "nothing has changed: too many restarts of this program are waiting";
-            let _ = full.into_inner().reply.send(Err(BackendError::Failed(text.to_owned())));
+            full.into_inner().reply.reject(RestartError::QueueFull);
         }
     }
 

@@ -11,7 +11,7 @@ use scrimp_report::JoinReport;
 use scrimp_sys::watch::Watched as _;
 use tokio::time::{Instant, sleep};
 
-use super::Backend;
+use super::{Backend, DeployError};
 
 /// Timeout for the balancers to check a site. The test of a port behind a firewall takes 2 s, and a balancer runs four
 /// such tests at a time.
@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 impl Backend {
     /// Waits until each active balancer has checked the applications of `site`, and returns one line for each refusal
     /// and each warning. Fails if the node must stop.
-    pub(super) async fn site_warnings(&mut self, site: &SiteName) -> Result<Vec<String>, String> {
+    pub(super) async fn site_warnings(&mut self, site: &SiteName) -> Result<Vec<String>, DeployError> {
         let of_site = self.offering.apps().into_iter().filter(|config| config.site.as_ref() == Some(site));
         let apps: Vec<App> = of_site.map(|config| config.app).collect();
         if apps.is_empty() {

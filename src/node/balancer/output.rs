@@ -180,7 +180,7 @@ impl Running {
     }
 
     /// Applies the settings that can change while running. On an error, the old ones stay in use.
-    pub(super) async fn reload(&mut self, new: &Config) -> Result<(), String> {
+    pub(super) async fn reload(&mut self, new: &Config) -> Result<(), Failure> {
         match self {
             Self::Proxy(proxy) => {
                 proxy.reload_certificates(&new.lb.proxy).map_err(|error| error.to_string())?;

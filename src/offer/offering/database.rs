@@ -211,8 +211,8 @@ impl Offering {
         &self,
         names: &[AppName],
         promotion: Promotion,
-        undrain: impl Future<Output = Result<String, String>>,
-    ) -> Result<String, String> {
+        undrain: impl Future<Output = Result<String, Failure>>,
+    ) -> Result<String, Failure> {
         let is_named = |name: &AppName| names.is_empty() || names.contains(name);
         let has_internal_app = self.apps.get().all().any(|app| app.app.is_internal() && is_named(&app.app.name));
         if !has_internal_app {
@@ -258,7 +258,8 @@ impl Offering {
                 "{primary} has the database {name}, so it gets no connections here. Run `scrimp drain {name}` there first. \
                  {if_lost}"
             );
-            outcome = if names.is_empty() { outcome.map(|text| format!("{text}\n{refusal}")) } else { Err(refusal) };
+            outcome =
+                if names.is_empty() { outcome.map(|text| format!("{text}\n{refusal}")) } else { Err(refusal.into()) };
         }
 
         self.apps.send_modify(|own| own.promotions.clear());

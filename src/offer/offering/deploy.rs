@@ -9,8 +9,8 @@ use scrimp_model::app::{AppState, SITES_BYTES_MAX};
 use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, Deploys, Takeover};
 use scrimp_model::name::{AppName, Port, ProgramName, SiteName};
 use scrimp_model::tunnel::Location;
-use scrimp_model::wire;
 use scrimp_model::worker::Worker;
+use scrimp_model::{Failure, wire};
 use scrimp_report::events::EventLog;
 use scrimp_report::{JoinReport, LocalAppReport, changes};
 use scrimp_sys::watch::Watched as _;
@@ -203,15 +203,17 @@ impl Offering {
 
     /// Returns a message about one of `apps` that fails its health check, or `None` if none does. A check that times
     /// out does not count: the application may just be busy.
-    pub fn health_failure(&self, apps: &[AppConfig]) -> Option<String> {
+    pub fn health_failure(&self, apps: &[AppConfig]) -> Option<Failure> {
         let reports = self.health.reports.get();
         let mut down =
             reports.iter().filter(|report| report.state == AppState::Starting && contains_app(apps, &report.app));
-        down.find_map(|report| Some(format!("{} fails its health check: {}", report.app.name, report.reason.as_ref()?)))
+        down.find_map(|report| {
+            Some(report.reason.as_ref()?.context(format!("{} fails its health check", report.app.name)))
+        })
     }
 
     /// Waits until [`Offering::health_failure`] finds a failing application, and returns its message.
-    pub async fn wait_for_health_failure(&self, apps: &[AppConfig]) -> String {
+    pub async fn wait_for_health_failure(&self, apps: &[AppConfig]) -> Failure {
         let mut reports = self.health.reports.clone();
         loop {
             reports.mark_unchanged();

@@ -11,14 +11,16 @@
 //! `Pausing` they hold the requests for such routes, so that step must be short. The backend decides when to take each
 //! step, because one balancer cannot know which requests the other balancers have open.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_config::AppConfig;
 use scrimp_health::Check;
+use scrimp_model::Failure;
 use scrimp_model::app::{App, AppState, Offer, Promotion};
 use scrimp_model::member::{Member, MemberState, Role};
-use scrimp_model::name::AppName;
+use scrimp_model::name::{AppName, NodeName};
 use scrimp_report::requests::{BackendAction, BackendError, BackendRequest};
 use scrimp_report::{JoinReport, LocalAppReport, NoticeReport, OfferFeedback, Reaction};
 use scrimp_sys::state_file::{StateFile, Stored};
@@ -91,15 +93,14 @@ impl Offering {
             return Err(BackendError::Failed(text.to_owned()));
         }
 
+        let too_late = |failure: Failure| BackendError::Deadline(failure.to_string());
         let mut saved = Ok(());
         let text = match request.action {
             BackendAction::Pause => {
                 self.check_not_paused(names)?;
                 self.drain(names, AppState::Pausing, limit).await?
             }
-            BackendAction::Resume | BackendAction::Restart => {
-                self.undrain(names, limit).await.map_err(BackendError::Deadline)?
-            }
+            BackendAction::Resume | BackendAction::Restart => self.undrain(names, limit).await.map_err(too_late)?,
             BackendAction::Drain => {
                 saved = self.set_persistent_drain(names, Some(AppState::Draining));
                 self.drain(names, AppState::Draining, limit).await?
@@ -110,7 +111,7 @@ impl Offering {
                     self.undrain(names, limit).await
                 };
                 let promotion = if request.is_forced { Promotion::Forced } else { Promotion::Asked };
-                self.promote(names, promotion, undrain).await.map_err(BackendError::Deadline)?
+                self.promote(names, promotion, undrain).await.map_err(too_late)?
             }
         };
 
@@ -161,7 +162,7 @@ impl Offering {
     ///
     /// # Errors
     /// If the probe fails.
-    pub async fn check_replacement(&self, new: &AppConfig) -> Result<(), String> {
+    pub async fn check_replacement(&self, new: &AppConfig) -> Result<(), Failure> {
         let name = &new.app.name;
         let is_ready =
             self.published.reports.get().iter().any(|old| old.app.name == *name && old.state == AppState::Ready);
@@ -180,7 +181,7 @@ impl Offering {
         let advertised = self.gossip.roster.get().this_node().map(|me| me.address.ip());
         match scrimp_health::probe(&target, advertised, PROBE_TIMEOUT).await {
             Ok(_) => Ok(()),
-            Err(reason) => Err(format!("application {name} does not respond with its new settings: {reason}")),
+            Err(reason) => Err(format!("application {name} does not respond with its new settings: {reason}").into()),
         }
     }
 
@@ -193,7 +194,7 @@ impl Offering {
 
     /// Sets or clears the persistent drain of `names`, and saves it so that it survives a power failure. An error means
     /// only that it was not saved: a machine with a full disk can still be drained.
-    pub(super) fn set_persistent_drain(&self, names: &[AppName], state: Option<AppState>) -> Result<(), String> {
+    pub(super) fn set_persistent_drain(&self, names: &[AppName], state: Option<AppState>) -> Result<(), Failure> {
         self.drains.persistent.send_modify(|lasting| lasting.change(names, |_| state));
         self.save_drains()
     }
@@ -202,7 +203,7 @@ impl Offering {
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub fn save_drains(&self) -> Result<(), String> {
+    pub fn save_drains(&self) -> Result<(), Failure> {
         let Some(file) = &self.drains.file else { return Ok(()) };
         let persistent = self.drains.persistent.get();
         let is_empty = persistent == Overrides::default();
@@ -217,7 +218,7 @@ impl Offering {
         if result.is_err() && is_empty {
             result = std::fs::remove_file(file.path());
         }
-        result.map_err(|error| format!("cannot write {}: {error}", file.path().display()))
+        result.map_err(|error| format!("cannot write {}: {error}", file.path().display()).into())
     }
 
     /// Fails if one of `names` is not an application of this node. An application that was drained by name is accepted
@@ -300,7 +301,7 @@ impl Offering {
         in_use: &[AppName],
         goal: AppState,
         schedule: Schedule,
-    ) -> Result<(), String> {
+    ) -> Result<(), StillInUse> {
         let is_named = |name: &&AppName| names.is_empty() || names.contains(name);
         let in_use: Vec<AppName> = in_use.iter().filter(is_named).cloned().collect();
         self.publish().await;
@@ -341,7 +342,7 @@ impl Offering {
     ///
     /// # Errors
     /// If that takes longer than `limit`. The message lists the balancers that still use the applications.
-    pub async fn drain_old(&self, apps: &[AppConfig], limit: Duration) -> Result<(), String> {
+    pub async fn drain_old(&self, apps: &[AppConfig], limit: Duration) -> Result<(), StillInUse> {
         let schedule = Schedule::within(limit);
         let names: Vec<AppName> = apps.iter().map(|app| app.app.name.clone()).collect();
         if names.is_empty() || self.wait_until_unused(&names, schedule.closing).await.is_ok() {
@@ -381,7 +382,7 @@ impl Offering {
     /// Waits until no balancer has anything open at the draining applications in `names`, or at all of them if it is
     /// empty. At the `deadline`, the error lists the balancers that still do. A balancer that has just gone down
     /// delays the result, but causes no error.
-    async fn wait_until_unused(&self, names: &[AppName], deadline: Instant) -> Result<(), String> {
+    async fn wait_until_unused(&self, names: &[AppName], deadline: Instant) -> Result<(), StillInUse> {
         loop {
             self.wait_for_counts(names, deadline, |open| open == Some(0)).await?;
             if !self.may_balancer_come_back() {
@@ -413,7 +414,7 @@ impl Offering {
         names: &[AppName],
         deadline: Instant,
         accepts: fn(Option<u32>) -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), StillInUse> {
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let report = self.gossip.wait_for_feedback(remaining).await;
@@ -429,7 +430,7 @@ impl Offering {
 
             if remaining.is_zero() {
                 let report = report.unwrap_or_else(|| JoinReport::clone(&self.gossip.join.get()));
-                return Err(describe_busy_balancers(&report, names, open_here));
+                return Err(StillInUse::new(&report, names, open_here));
             }
             sleep(POLL_INTERVAL.min(remaining)).await;
         }
@@ -453,7 +454,7 @@ impl Offering {
     ///
     /// # Errors
     /// If an application is not healthy within `limit`. The other applications are offered anyway.
-    pub async fn undrain(&self, names: &[AppName], limit: Duration) -> Result<String, String> {
+    pub async fn undrain(&self, names: &[AppName], limit: Duration) -> Result<String, Failure> {
         let deadline = Instant::now() + limit;
         let persistent = self.drains.persistent.get();
         let is_named = |name: &AppName| (names.is_empty() || names.contains(name)) && persistent.of(name).is_none();
@@ -478,7 +479,7 @@ impl Offering {
         };
         info!("{text}");
         if let Some(failure) = failure {
-            return Err(format!("{failure}; it is offered as soon as it responds"));
+            return Err(format!("{failure}; it is offered as soon as it responds").into());
         }
 
         // Report success only once the offer shows the applications as healthy, and the balancers have applied it.
@@ -497,7 +498,7 @@ impl Offering {
         &self,
         is_named: impl Fn(&AppName) -> bool,
         deadline: Instant,
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         let apps = self.apps.get();
         let targets = apps.running.iter().chain(&apps.containers).filter(|app| is_named(&app.app.name)).map(target);
         let targets: Vec<_> = targets.filter(|target| target.check != Check::None).collect();
@@ -508,7 +509,7 @@ impl Offering {
             let advertised = self.gossip.roster.get().this_node().map(|me| me.address.ip());
             while let Err(reason) = scrimp_health::probe(target, advertised, PROBE_TIMEOUT).await {
                 if Instant::now() >= deadline {
-                    failure = Some(format!("{} does not respond: {reason}", target.app.name));
+                    failure = Some(format!("{} does not respond: {reason}", target.app.name).into());
                     break;
                 }
                 sleep(POLL_INTERVAL).await;
@@ -535,18 +536,39 @@ fn join_names<'a>(names: impl IntoIterator<Item = &'a AppName>) -> String {
     names.into_iter().map(AppName::as_str).collect::<Vec<_>>().join(", ")
 }
 
-/// Lists the balancers that still use `names`, with their numbers of open requests. `open_here` is the number of this
-/// node itself.
-fn describe_busy_balancers(report: &JoinReport, names: &[AppName], open_here: Option<u32>) -> String {
-    let others =
-        report.feedback.iter().map(|(balancer, feedback)| (format!("balancer {balancer}"), feedback.open_at(names)));
-    let counts = others.chain([("this balancer".to_owned(), open_here)]);
+/// The balancers that still use an application at the deadline of its drain.
+#[derive(Debug, Clone)]
+pub struct StillInUse {
+    /// The name of each balancer, or `None` for this one, with its number of open requests. That number is `None` if
+    /// the balancer has not confirmed the drain.
+    balancers: Vec<(Option<NodeName>, Option<u32>)>,
+}
 
-    let sentences = counts.filter(|(_, open)| *open != Some(0)).map(|(balancer, open)| match open {
-        Some(open) => {
-            format!("{balancer} still has {open} open (requests, connections or old workers of nginx or HAProxy)")
+impl StillInUse {
+    /// Finds the balancers that use `names`. `open_here` is the number of this node itself.
+    fn new(report: &JoinReport, names: &[AppName], open_here: Option<u32>) -> Self {
+        let others = report.feedback.iter().map(|(name, feedback)| (Some(name.clone()), feedback.open_at(names)));
+        Self { balancers: others.chain([(None, open_here)]).filter(|(_, open)| *open != Some(0)).collect() }
+    }
+}
+
+impl fmt::Display for StillInUse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (at, (name, open)) in self.balancers.iter().enumerate() {
+            if at > 0 {
+                f.write_str("; ")?;
+            }
+            match name {
+                Some(name) => write!(f, "balancer {name}")?,
+                None => f.write_str("this balancer")?,
+            }
+            match open {
+                Some(open) => {
+                    write!(f, " still has {open} open (requests, connections or old workers of nginx or HAProxy)")?;
+                }
+                None => f.write_str(" has not confirmed that it sends nothing new")?,
+            }
         }
-        None => format!("{balancer} has not confirmed that it sends nothing new"),
-    });
-    sentences.collect::<Vec<_>>().join("; ")
+        Ok(())
+    }
 }

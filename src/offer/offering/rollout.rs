@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_config::AppConfig;
+use scrimp_model::Failure;
 use scrimp_model::app::{App, AppState};
 use scrimp_model::name::{AppName, NodeName};
 use scrimp_model::rollout::{Query, Question, Surroundings, Survey};
@@ -37,9 +38,9 @@ struct Replies {
     surroundings: Surroundings,
 }
 
-/// Returns the message of the first verdict that must stop the deploy.
-fn find_failure(verdicts: &Verdicts) -> Option<String> {
-    verdicts.iter().find_map(|(balancer, verdict)| Some(verdict.as_ref()?.failure(balancer)?.to_string()))
+/// Returns the failure of the first verdict that must stop the deploy.
+fn find_failure(verdicts: &Verdicts) -> Option<Failure> {
+    verdicts.iter().find_map(|(balancer, verdict)| verdict.as_ref()?.failure(balancer))
 }
 
 /// Returns a balancer that has not decided yet.
@@ -79,7 +80,7 @@ impl Offering {
     ///
     /// # Errors
     /// If a balancer would refuse one of them, or could not load it. The message has its name and its error.
-    pub async fn dry_run(&self, apps: Vec<App>) -> Result<Survey, String> {
+    pub async fn dry_run(&self, apps: Vec<App>) -> Result<Survey, Failure> {
         let Some(Replies { verdicts, surroundings }) = self.propose(&apps, is_decided).await else {
             return Ok(Survey::default());
         };
@@ -121,7 +122,7 @@ impl Offering {
     /// # Errors
     /// As soon as a balancer has a fault that was not in the [baseline](Self::baseline), or if one does not reply in
     /// time. The message has its name and its error.
-    pub async fn confirm(&self, names: &[AppName], limit: Duration) -> Result<(), String> {
+    pub async fn confirm(&self, names: &[AppName], limit: Duration) -> Result<(), Failure> {
         self.roll_out(names, is_decided, limit).await
     }
 
@@ -130,7 +131,7 @@ impl Offering {
     ///
     /// # Errors
     /// If a balancer has a fault that was not in the baseline, or does not reply in time.
-    pub async fn confirm_rollback(&self, names: &[AppName], limit: Duration) -> Result<(), String> {
+    pub async fn confirm_rollback(&self, names: &[AppName], limit: Duration) -> Result<(), Failure> {
         self.roll_out(names, is_complete, limit).await
     }
 
@@ -139,7 +140,7 @@ impl Offering {
         names: &[AppName],
         is_enough: fn(&Verdicts) -> bool,
         limit: Duration,
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         if names.is_empty() {
             return Ok(());
         }
@@ -156,7 +157,8 @@ impl Offering {
             Some(balancer) => Err(format!(
                 "balancer {balancer} runs, but has not confirmed within {limit:?} that it serves this version: see \
                  `scrimp status` on that machine, or raise --deadline"
-            )),
+            )
+            .into()),
             None => Ok(()),
         }
     }

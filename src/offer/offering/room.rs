@@ -7,11 +7,12 @@
 use std::collections::BTreeSet;
 
 use scrimp_config::{AppConfig, Config};
+use scrimp_model::Failure;
 use scrimp_model::app::{App, AppState, Offer, OfferError, VERSIONS_MAX};
-use scrimp_model::name::{NodeName, ProgramName, SiteName};
+use scrimp_model::name::{NodeName, SiteName};
 use scrimp_model::rollout::Query;
 use scrimp_model::version::HIGHER_LIMITS_SINCE;
-use scrimp_model::worker::OLD_WORKERS_MAX;
+use scrimp_model::worker::{OLD_WORKERS_MAX, ProgramKind};
 use scrimp_sys::watch::Watched as _;
 
 use super::{Apps, Offering};
@@ -19,13 +20,42 @@ use super::{Apps, Offering};
 /// The first release whose balancers accept [`VERSIONS_MAX`] versions in an offer.
 const RESERVE_SINCE: (u64, u64) = (0, 11);
 
+/// Why the balancers would not accept an offer.
+#[derive(Debug, thiserror::Error)]
+pub enum RoomError {
+    /// The offer exceeds a limit.
+    #[error(transparent)]
+    Limit(#[from] OfferError),
+    /// The offer exceeds a limit while it has two versions.
+    #[error("an old and a new version count together, and {0}")]
+    TwoVersions(OfferError),
+    /// This balancer is too old to have a reserve for a second version.
+    #[error("balancer {0} has no room for an old and a new version of this size: upgrade scrimp there")]
+    NoReserve(NodeName),
+    /// This balancer is too old to watch so many workers.
+    #[error(
+        "balancer {0} runs scrimp 0.10, which watches at most {OLD_WORKERS_MAX} workers of a backend, and these are \
+         {1}: upgrade scrimp there"
+    )]
+    Workers(NodeName, usize),
+    /// A deploy of this site would lack room.
+    #[error("the site {0} could not be replaced without downtime: {1}")]
+    Deploy(SiteName, Box<Self>),
+}
+
+impl From<RoomError> for Failure {
+    fn from(error: RoomError) -> Self {
+        error.to_string().into()
+    }
+}
+
 impl Offering {
     /// Checks that the applications of a new configuration fit into one offer, together with those in containers.
     /// The `retired` ones stay in the offer until their programs have stopped.
     ///
     /// # Errors
     /// If the offer would be too large for the balancers.
-    pub fn check_apps(&self, apps: &[AppConfig], retired: &[AppConfig]) -> Result<(), String> {
+    pub fn check_apps(&self, apps: &[AppConfig], retired: &[AppConfig]) -> Result<(), RoomError> {
         let current = self.apps.get();
         check_configured(apps.iter().chain(&current.containers))?;
         self.check_room(&Apps { running: [apps, retired].concat(), ..current })
@@ -36,18 +66,14 @@ impl Offering {
     ///
     /// # Errors
     /// If a balancer of scrimp 0.10 would miss some. The message has its name.
-    pub fn check_workers(&self, new: &Config) -> Result<(), String> {
+    pub fn check_workers(&self, new: &Config) -> Result<(), RoomError> {
         let current = self.apps.get().workers;
-        let is_worker = |name: &&ProgramName| new.apps.iter().all(|app| app.program.as_ref() != Some(*name));
-        let workers = new.programs.iter().map(|program| &program.name).filter(is_worker);
-        let added = workers.filter(|name| !current.contains_key(*name)).count();
+        let workers = new.programs.iter().filter(|program| program.kind(&new.apps) == ProgramKind::Worker);
+        let added = workers.filter(|worker| !current.contains_key(&worker.name)).count();
 
         let count = current.len() + added;
         match self.balancer_before(HIGHER_LIMITS_SINCE) {
-            Some(name) if added > 0 && count > OLD_WORKERS_MAX => Err(format!(
-                "balancer {name} runs scrimp 0.10, which watches at most {OLD_WORKERS_MAX} workers of a backend, and \
-                 these are {count}: upgrade scrimp there"
-            )),
+            Some(name) if added > 0 && count > OLD_WORKERS_MAX => Err(RoomError::Workers(name, count)),
             _ => Ok(()),
         }
     }
@@ -57,10 +83,9 @@ impl Offering {
     ///
     /// # Errors
     /// The message reports the site that lacks room, and the limit.
-    pub fn check_room_for_deploy(&self, site: &SiteName, new: &[AppConfig]) -> Result<(), String> {
+    pub fn check_room_for_deploy(&self, site: &SiteName, new: &[AppConfig]) -> Result<(), RoomError> {
         let Apps { running, old, containers, .. } = self.apps.get();
-        let no_room =
-            |site: &SiteName, cause| format!("the site {site} could not be replaced without downtime: {cause}");
+        let no_room = |site: &SiteName, cause| RoomError::Deploy(site.clone(), Box::new(cause));
 
         let has_new_file_server = |app: &AppConfig| {
             let differs = |old: &AppConfig| old.app != App { port: old.app.port, ..app.app.clone() };
@@ -89,9 +114,9 @@ impl Offering {
     }
 
     /// Fails if a running balancer would not accept an offer with all versions in `apps`.
-    pub(super) fn check_room(&self, apps: &Apps) -> Result<(), String> {
+    pub(super) fn check_room(&self, apps: &Apps) -> Result<(), RoomError> {
         self.check_versions(apps.all(), apps.query.clone())?;
-        largest_offer(apps.all()).check_versions(VERSIONS_MAX).map_err(|error| error.to_string())
+        largest_offer(apps.all()).check_versions(VERSIONS_MAX).map_err(RoomError::Limit)
     }
 
     /// Fails if `apps` and `query` together are too large for a running balancer.
@@ -99,15 +124,12 @@ impl Offering {
         &self,
         apps: impl Iterator<Item = &'a AppConfig>,
         query: Option<Query>,
-    ) -> Result<(), String> {
+    ) -> Result<(), RoomError> {
         let offer = Offer { query, ..largest_offer(apps) };
-        let describe = |error| format!("an old and a new version count together, and {error}");
-        check_limits(&offer, VERSIONS_MAX).map_err(describe)?;
+        check_limits(&offer, VERSIONS_MAX).map_err(RoomError::TwoVersions)?;
 
         match self.balancer_before(RESERVE_SINCE) {
-            Some(name) if check_limits(&offer, 1).is_err() => Err(format!(
-                "balancer {name} has no room for an old and a new version of this size: upgrade scrimp there"
-            )),
+            Some(name) if check_limits(&offer, 1).is_err() => Err(RoomError::NoReserve(name)),
             _ => Ok(()),
         }
     }
@@ -120,8 +142,8 @@ impl Offering {
 }
 
 /// Fails if `apps`, which are one version of this node's applications, exceed a limit.
-pub(super) fn check_configured<'a>(apps: impl Iterator<Item = &'a AppConfig>) -> Result<(), String> {
-    largest_offer(apps).check().map_err(|error| error.to_string())
+pub(super) fn check_configured<'a>(apps: impl Iterator<Item = &'a AppConfig>) -> Result<(), RoomError> {
+    largest_offer(apps).check().map_err(RoomError::Limit)
 }
 
 /// Checks only the size of `offer`. Two versions of an application may have the same port here, because the port of

@@ -135,7 +135,7 @@ impl Offering {
     ///
     /// # Errors
     /// If the nginx or HAProxy of such a balancer still accepts clients. The message has its name, and what to do.
-    pub async fn check_stopped_balancers(&self, old_apps: &[AppConfig]) -> Result<(), String> {
+    pub async fn check_stopped_balancers(&self, old_apps: &[AppConfig]) -> Result<(), Failure> {
         let reports = self.published.reports.get();
         let works = |report: &&LocalAppReport| {
             let takes_requests = matches!(report.state, AppState::Ready | AppState::Busy | AppState::Finishing);
@@ -154,7 +154,7 @@ impl Offering {
 
 impl DirectBalancer {
     /// Fails if this stopped balancer still sends requests to one of `apps`.
-    async fn check(&self, apps: &[&App]) -> Result<(), String> {
+    async fn check(&self, apps: &[&App]) -> Result<(), Failure> {
         // A UDP port cannot be tested.
         let in_file = apps.iter().filter(|app| self.ports.contains(&app.port) && app.protocol != Protocol::Udp);
         let served = join_all(in_file.map(|app| self.if_accepted(app))).await;
@@ -169,7 +169,7 @@ impl DirectBalancer {
         Err(format!(
             "balancer {name} is stopped or cut off, but its nginx or HAProxy still serves {app} at {address}, and would \
              not learn of the new version: run `systemctl start scrimp-lb` on {name}, or stop nginx or HAProxy there"
-        ))
+        ).into())
     }
 
     /// Returns `app` if this balancer accepts connections at its listen port.

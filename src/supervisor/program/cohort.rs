@@ -7,9 +7,6 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// The error of a restart that has only failed because another one of its cohort has.
-pub const OTHER_FAILED: &str = "another program of the site has failed";
-
 /// A point in a restart at which it waits for the rest of its cohort.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Milestone {
@@ -64,10 +61,9 @@ impl Member {
         self.progress.send_modify(|progress| progress.has_failed |= progress.arrivals[last] < self.size);
     }
 
-    /// Waits until a member has failed, and returns the error for the others.
-    pub(super) async fn failure(&self) -> String {
+    /// Waits until a member has failed.
+    pub(super) async fn failure(&self) {
         let _ = self.progress.subscribe().wait_for(|progress| progress.has_failed).await;
-        OTHER_FAILED.to_owned()
     }
 }
 

@@ -3,16 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use scrimp_deploy::restart::Cause;
 use scrimp_model::name::AppName;
-
-/// Why the old and the new process of a program cannot run at the same time.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Cause {
-    /// Both would use the same data files, and the new one would miss the last writes of the old one.
-    Database,
-    /// Both would listen at the same port or Unix socket.
-    FixedPort,
-}
 
 /// The time in which this machine does not serve the applications of a program.
 pub(super) struct Gap {

@@ -55,12 +55,12 @@ impl Handover {
     ///
     /// # Errors
     /// If `new` moves an application to another running program, or no port is free.
-    pub fn continue_in(&self, new: &mut Config) -> Result<Vec<AppConfig>, String> {
+    pub fn continue_in(&self, new: &mut Config) -> Result<Vec<AppConfig>, Failure> {
         let running: Vec<ProgramConfig> = self.programs.iter().map(|(settings, _)| settings.clone().into()).collect();
         new.keep_program_name(&running);
         check_moves(&running, |app| self.apps.get(app)?.program.clone(), new)?;
 
-        choose_ports(new.apps.clone(), |app| self.port_to_keep(app)).map_err(|error| error.to_string())
+        choose_ports(new.apps.clone(), |app| self.port_to_keep(app))
     }
 
     /// Returns the current port of `app` if the same program or file server still serves it. Another one could not

@@ -7,12 +7,14 @@
 use std::time::Duration;
 
 use scrimp_config::{AppConfig, Config};
+use scrimp_model::Failure;
 use scrimp_model::app::App;
 use scrimp_model::name::SiteName;
 use scrimp_supervisor::program::choose_ports;
 use tracing::warn;
 
 use super::Backend;
+use super::outcome::DeployError;
 use super::proof::{names, of_site};
 
 impl Backend {
@@ -20,7 +22,12 @@ impl Backend {
     ///
     /// # Errors
     /// If a new server cannot start, or a balancer does not confirm it within `limit`.
-    pub(super) async fn replace_files(&mut self, site: &SiteName, new: &Config, limit: Duration) -> Result<(), String> {
+    pub(super) async fn replace_files(
+        &mut self,
+        site: &SiteName,
+        new: &Config,
+        limit: Duration,
+    ) -> Result<(), DeployError> {
         let running = self.offering.apps();
         let has_new_settings = |next: &&AppConfig| predecessor(&running, next).is_some_and(|old| differs(old, next));
         let changed: Vec<AppConfig> = of_site(&new.apps, site).filter(has_new_settings).cloned().collect();
@@ -44,13 +51,13 @@ impl Backend {
 
     /// Starts servers for `next`, moves the traffic to them, and stops the servers that they replace. After a failure,
     /// it moves the traffic back, and stops the new servers.
-    async fn switch_files(&mut self, next: Vec<AppConfig>, limit: Duration) -> Result<(), String> {
+    async fn switch_files(&mut self, next: Vec<AppConfig>, limit: Duration) -> Result<(), DeployError> {
         let offering = self.offering.clone();
         self.file_servers.add(&next)?;
 
         let checked = async {
             offering.start_checking_next(next.clone())?;
-            offering.wait_for_next(&next, limit).await
+            Ok(offering.wait_for_next(&next, limit).await?)
         };
         if let Err(failure) = self.supervise(checked).await.flatten() {
             self.stop_files(&next, limit).await;
@@ -59,7 +66,8 @@ impl Backend {
 
         offering.keep_in_reserve(&offering.apps()).await;
         let old = offering.exchange(None, &next).await;
-        let outcome = self.supervise(offering.confirm(&names(next.iter()), limit)).await.flatten();
+        let confirmed = self.supervise(offering.confirm(&names(next.iter()), limit)).await;
+        let outcome = confirmed.and_then(|confirmed| Ok(confirmed?));
 
         let unused = if outcome.is_ok() { old } else { offering.exchange(None, &old).await };
         offering.end_reserve(&unused).await;
@@ -86,13 +94,13 @@ impl Backend {
 }
 
 /// Returns `changed` with ports that are free, and that no application in `running` has.
-fn with_free_ports(changed: &[AppConfig], mut running: Vec<AppConfig>) -> Result<Vec<AppConfig>, String> {
+fn with_free_ports(changed: &[AppConfig], mut running: Vec<AppConfig>) -> Result<Vec<AppConfig>, Failure> {
     let is_changed = |app: &AppConfig| changed.iter().any(|changed| changed.app.name == app.app.name);
     running.retain(|app| !is_changed(app));
     running.extend(changed.iter().map(|app| AppConfig { has_auto_port: true, ..app.clone() }));
 
     let keep = |app: &AppConfig| if is_changed(app) { None } else { Some(app.app.port) };
-    let mut apps = choose_ports(running, keep).map_err(|error| error.to_string())?;
+    let mut apps = choose_ports(running, keep)?;
     apps.retain(is_changed);
     Ok(apps)
 }

@@ -9,6 +9,7 @@ use scrimp_model::app::App;
 use scrimp_model::name::{AppName, SiteName};
 use scrimp_offer::smoke::{Replacement, SmokeRun};
 
+use super::outcome::{DeployError, Note};
 use super::{Backend, Deployment};
 
 impl Backend {
@@ -18,7 +19,7 @@ impl Backend {
         &mut self,
         mut deployment: Deployment,
         watch: Option<Duration>,
-    ) -> Result<String, String> {
+    ) -> Result<(), DeployError> {
         let site = &deployment.site.name;
         let limit = deployment.limit;
         let mut new = self.read_site(&deployment.site)?;
@@ -68,7 +69,7 @@ impl Backend {
         self.supervise(offering.check_stopped_balancers(&replaced)).await??;
 
         self.deployment = Some(Deployment { smoke: Some(Arc::new(smoke)), remarks, ..deployment });
-        Ok(String::new())
+        Ok(())
     }
 
     /// Runs the smoke test for the pages that need no applications besides `started` and those that have started
@@ -78,8 +79,8 @@ impl Backend {
         smoke: &SmokeRun,
         started: &[AppConfig],
         limit: Duration,
-    ) -> Result<Vec<String>, String> {
-        self.supervise(smoke.check(started, Replacement::Alongside, limit)).await?
+    ) -> Result<Vec<String>, DeployError> {
+        Ok(self.supervise(smoke.check(started, Replacement::Alongside, limit)).await??)
     }
 
     /// Returns the applications of `site` in `new` whose programs a deploy has started or kept, with their current ports.
@@ -93,12 +94,12 @@ impl Backend {
     }
 
     /// Waits until the balancers serve the applications that differ from `old_apps`.
-    pub(super) async fn confirm_changes(&mut self, old_apps: &[AppConfig], limit: Duration) -> Result<(), String> {
+    pub(super) async fn confirm_changes(&mut self, old_apps: &[AppConfig], limit: Duration) -> Result<(), DeployError> {
         let offering = self.offering.clone();
         let is_changed = |app: &&AppConfig| old_apps.iter().all(|old| old.app != app.app);
         let changed = names(offering.apps().iter().filter(is_changed));
 
-        self.supervise(offering.confirm(&changed, limit)).await?
+        Ok(self.supervise(offering.confirm(&changed, limit)).await??)
     }
 
     /// Waits until the balancers serve the old version of `site` again. Returns a warning if one of them does not.
@@ -106,12 +107,12 @@ impl Backend {
         &mut self,
         site: &SiteName,
         limit: Duration,
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<Note>, DeployError> {
         let offering = self.offering.clone();
         let restored = names(of_site(&offering.apps(), site));
 
         let confirmed = self.supervise(offering.confirm_rollback(&restored, limit)).await?;
-        Ok(confirmed.err().map(|failure| format!("warning: after the rollback, {failure}")))
+        Ok(confirmed.err().map(Note::Unconfirmed))
     }
 }
 
