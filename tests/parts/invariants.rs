@@ -125,6 +125,49 @@ fn modules_without_io_keep_their_promise() {
     assert_absent(&sources, IO_NAMES);
 }
 
+/// Returns the last of the generic arguments with which `text` begins, after their `<`.
+fn last_generic_argument(text: &str) -> &str {
+    let mut depth = 0;
+    let mut start = 0;
+    for (at, character) in text.char_indices() {
+        match character {
+            '>' if text[..at].ends_with('-') => {}
+            '>' if depth == 0 => return text[start..at].trim().trim_end_matches(','),
+            '<' | '(' | '[' => depth += 1,
+            '>' | ')' | ']' => depth -= 1,
+            // Skip the trailing comma of a list that has several lines.
+            ',' if depth == 0 && !text[at + 1..].trim_start().starts_with('>') => start = at + 1,
+            _ => {}
+        }
+    }
+    ""
+}
+
+/// Returns the numbers of the lines in which `code` has a `Result` whose error is a `String`.
+fn lines_with_string_errors(code: &str) -> Vec<usize> {
+    let starts = ["Result<", "Result::<", "Ok::<", "Err::<"].into_iter().flat_map(|start| code.match_indices(start));
+
+    // `io::Result<String>` has only one argument, which is no error.
+    let has_string_error =
+        |arguments: &str| last_generic_argument(arguments) == "String" && !arguments.starts_with("String>");
+    let found = starts.filter(|(at, start)| has_string_error(&code[at + start.len()..]));
+    found.map(|(at, _)| code[..at].matches('\n').count() + 1).collect()
+}
+
+#[test]
+fn crates_of_the_deploy_have_typed_errors() {
+    let sample =
+        "io::Result<String>\nResult<(u8, String), Failure>\nSender<Result<Vec<u8>, String>>\nResult<\nu8,\nString,\n>";
+    assert_eq!(lines_with_string_errors(sample), [3, 4]);
+
+    let crates = ["cli/", "deploy/", "node/", "offer/", "supervisor/"];
+    let mut found = Vec::new();
+    for (file, code) in sources().into_iter().filter(|(file, _)| crates.iter().any(|start| file.starts_with(start))) {
+        found.extend(lines_with_string_errors(&code).into_iter().map(|line| format!("src/{file}:{line}")));
+    }
+    assert!(found.is_empty(), "return an enum, or a `Failure` if only a user reads the error: {found:#?}");
+}
+
 /// Another user may be able to redirect a path, so files must be opened through `scrimp_sys::paths`. Only the listed
 /// source files may open paths directly.
 #[test]
