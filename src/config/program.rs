@@ -9,6 +9,7 @@ use clap::Parser as _;
 use scrimp_model::name::{ProgramName, Release, SiteName};
 use scrimp_model::redact;
 use scrimp_model::version::VERSION;
+use scrimp_model::worker::ProgramKind;
 use serde::{Deserialize, Serialize};
 
 use super::app::PositionedApp;
@@ -29,8 +30,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum of `stop-timeout`.
 const STOP_TIMEOUT_MAX: Duration = Duration::from_hours(1);
 
-/// The settings of a program. An upgrade passes them to the next version as JSON.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// The settings of a program.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProgramConfig {
     /// The name, which no other program of this machine has.
     pub name: ProgramName,
@@ -50,12 +51,21 @@ pub struct ProgramConfig {
     pub release: Option<Release>,
     /// Identifies the last edit of the site's release in place, so that a deploy restarts the program for it. `None` if
     /// there was none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub edit_id: Option<String>,
 }
 
+impl ProgramConfig {
+    /// Returns the kind of this program among `apps`. It is not a field, because a reload can add or remove the
+    /// applications of a running program without changing its settings.
+    #[must_use]
+    pub fn kind(&self, apps: &[AppConfig]) -> ProgramKind {
+        let has_app = apps.iter().any(|app| app.program.as_ref() == Some(&self.name));
+        if has_app { ProgramKind::Server } else { ProgramKind::Worker }
+    }
+}
+
 /// When a program that has exited is started again. The words of `--restart` are those of systemd's `Restart=`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestartPolicy {
     /// scrimp exits when the program exits.
     Never,

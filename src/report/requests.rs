@@ -1,7 +1,9 @@
 //! The requests that the admin API passes to other parts of the node. Each has a channel for its reply.
 
+use std::fmt;
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_model::alert::AlertId;
 use scrimp_model::closed_id::ClosedId;
 use scrimp_model::name::{AppName, NodeName, ProgramName, SiteName};
@@ -105,7 +107,7 @@ pub struct OpenRequest {
     /// The routes to open.
     pub id: ClosedId,
     /// Receives the message for the user. It is an error if no such route is closed.
-    pub reply: oneshot::Sender<Result<String, String>>,
+    pub reply: oneshot::Sender<Result<String, Failure>>,
 }
 
 /// A request of `scrimp alert --forget` to end an alert without a recovery. Only a balancer can fulfil it.
@@ -128,12 +130,38 @@ pub struct DeployRequest {
     pub limit: Duration,
     /// How long to monitor the new version, and roll it back if it is broken: see [`BackendRequest::watch`].
     pub watch: Option<Duration>,
-    /// Receives the message for the user.
-    pub reply: oneshot::Sender<Result<String, String>>,
+    /// Receives the result.
+    pub reply: oneshot::Sender<Result<StepReply, Failure>>,
 }
 
-/// The reply to [`DeployStep::Prepare`] if the backend already runs the site as it is to be deployed.
-pub const UNCHANGED: &str = "unchanged";
+/// The result of a step of a deploy. `Display` and `From` convert it to and from the field `message` of the admin API.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StepReply {
+    /// [`DeployStep::Prepare`] has found that the backend already runs the site as it is to be deployed.
+    Unchanged,
+    /// The lines to print. May be empty.
+    Output(String),
+}
+
+impl StepReply {
+    /// The encoding of [`Self::Unchanged`]. Version 0.10.0 sends and expects this word, so it must never change.
+    const UNCHANGED: &str = "unchanged";
+}
+
+impl fmt::Display for StepReply {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Unchanged => Self::UNCHANGED,
+            Self::Output(lines) => lines,
+        })
+    }
+}
+
+impl From<String> for StepReply {
+    fn from(field: String) -> Self {
+        if field == Self::UNCHANGED { Self::Unchanged } else { Self::Output(field) }
+    }
+}
 
 /// A step of `POST /v1/deploy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,7 +3,8 @@
 //! The supervisors run only while [`Programs::next`] or [`Programs::stop`] is awaited. So no program starts or stops
 //! during a reload or an upgrade.
 
-use std::collections::BTreeMap;
+mod handover;
+
 use std::ffi::OsStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,22 +12,25 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
-use scrimp_config::{AppConfig, Config, ProgramConfig, check_moves};
+pub use handover::Handover;
+use scrimp_config::{AppConfig, Config, ProgramConfig};
+use scrimp_deploy::restart::Purpose;
+use scrimp_model::Failure;
 use scrimp_model::app::AppState;
-use scrimp_model::name::{AppName, Port, ProgramName};
+use scrimp_model::name::{AppName, ProgramName};
 use scrimp_model::version::{HIGHER_LIMITS_SINCE, is_before};
 use scrimp_offer::DRAIN_TIMEOUT;
-use scrimp_offer::offering::{NO_PROGRAM, Offering, Run};
+use scrimp_offer::offering::{NO_PROGRAM, Offering};
 use scrimp_report::requests::{BackendError, BackendRequest};
 use scrimp_report::{ProgramReport, ProgramsReport};
 use scrimp_sys::watch::Watched as _;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 
 use crate::process::{CommandError, Launcher, kill_orphans};
 use crate::program::cohort::Member;
-use crate::program::{ProgramSupervisor, RestartRequest, Shared, StopReason, Target};
+use crate::program::outcome::{RestartError, RestartResult};
+use crate::program::{ProgramSupervisor, Reply, RestartRequest, Shared, StopReason, Target};
 
 /// Maximum number of queued restart requests for one program.
 const WAITING_MAX: usize = 8;
@@ -93,46 +97,6 @@ pub enum ProgramEvent {
     Restarted,
     /// The node must exit with this status: its only program has exited and is not restarted, or the launcher is lost.
     Exit(u8),
-}
-
-/// The state of the programs, which an upgrade passes to the new scrimp process. Later versions must be able to read
-/// it.
-#[derive(Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Handover {
-    programs: Vec<(ProgramConfig, ProgramReport)>,
-    apps: BTreeMap<AppName, Served>,
-    /// The release, user and exit state of the program that serves each port. See [`Offering::runs`].
-    pub runs: BTreeMap<Port, Run>,
-}
-
-/// The port of an application, and whether a program or a file server listens there.
-#[derive(Serialize, Deserialize)]
-struct Served {
-    program: Option<ProgramName>,
-    has_files: bool,
-    port: Port,
-}
-
-impl Handover {
-    /// Matches the running programs with the configuration `new`, and returns its applications. Those that are already
-    /// served keep their `auto` ports, and the others get free ones.
-    ///
-    /// # Errors
-    /// If `new` moves an application to another running program, or no port is free.
-    pub fn continue_in(&self, new: &mut Config) -> Result<Vec<AppConfig>, String> {
-        let running: Vec<ProgramConfig> = self.programs.iter().map(|(config, _)| config.clone()).collect();
-        new.keep_program_name(&running);
-        check_moves(&running, |app| self.apps.get(app)?.program.clone(), new)?;
-
-        // Let an application keep its port only if the same program or file server still serves it. Another one could
-        // not bind the port, because it is still in use.
-        let keep = |app: &AppConfig| {
-            let Served { program, has_files, port } = self.apps.get(&app.app.name)?;
-            (*program == app.program && *has_files == app.files.is_some()).then_some(*port)
-        };
-        crate::program::choose_ports(new.apps.clone(), keep).map_err(|error| error.to_string())
-    }
 }
 
 impl Programs {
@@ -210,7 +174,7 @@ impl Programs {
         let version = self.launcher.as_ref().and_then(|launcher| launcher.version());
         self.report.send_modify(|report| report.old_launcher = version);
 
-        for (program, report) in handover.programs {
+        for (program, report) in handover.into_programs() {
             let Ok(mut supervisor) = self.supervisor(program) else { continue };
             supervisor.take_over(report);
             self.add(supervisor);
@@ -251,7 +215,7 @@ impl Programs {
     ///
     /// # Errors
     /// If an added program could not start, or a program to add or remove is busy. Nothing has changed in that case.
-    pub fn check(&mut self, new: &Config, apps: &[AppConfig]) -> Result<Vec<AppConfig>, String> {
+    pub fn check(&mut self, new: &Config, apps: &[AppConfig]) -> Result<Vec<AppConfig>, Failure> {
         let is_kept = |name: &ProgramName| new.programs.iter().any(|program| program.name == *name);
 
         // Find the programs that the reload would stop or start: those that are active but removed, and those that are
@@ -264,7 +228,7 @@ impl Programs {
             handle.is_active() != is_kept(&name) || becomes_database
         };
         if let Some(obstacle) = self.handles.iter().filter(is_changing).find_map(Handle::obstacle) {
-            return Err(obstacle);
+            return Err(obstacle.into());
         }
 
         self.check_launcher_limit(new.programs.len())?;
@@ -281,12 +245,13 @@ impl Programs {
     }
 
     /// Checks that the launcher can run `count` programs.
-    fn check_launcher_limit(&self, count: usize) -> Result<(), String> {
+    fn check_launcher_limit(&self, count: usize) -> Result<(), Failure> {
         match self.report.get().old_launcher {
             Some(version) if count > OLD_PROGRAMS_MAX && is_before(&version, HIGHER_LIMITS_SINCE) => Err(format!(
                 "the launcher is still version {version}, which runs at most {OLD_PROGRAMS_MAX} programs: run \
                  `systemctl restart scrimp-backend` first"
-            )),
+            )
+            .into()),
             _ => Ok(()),
         }
     }
@@ -301,7 +266,7 @@ impl Programs {
     }
 
     /// Checks that a new program can run alongside the current ones. `is_kept` tells which of these the reload keeps.
-    fn check_addition(&self, program: &ProgramConfig, is_kept: impl Fn(&ProgramName) -> bool) -> Result<(), String> {
+    fn check_addition(&self, program: &ProgramConfig, is_kept: impl Fn(&ProgramName) -> bool) -> Result<(), Failure> {
         let new = &program.name;
         for handle in &self.handles {
             let old = handle.name();
@@ -310,7 +275,7 @@ impl Programs {
             if is_renamed {
                 return Err(format!(
                     "the program {old} would run a second time as {new}: keep the name {old}, or add {new} when {old} has stopped"
-                ));
+                ).into());
             }
         }
         Ok(())
@@ -324,7 +289,7 @@ impl Programs {
         is_kept: impl Fn(&ProgramName) -> bool,
         old_apps: &[AppConfig],
         new_apps: &[AppConfig],
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         let new = &program.name;
         let is_database = has_database(new_apps, new);
 
@@ -345,7 +310,8 @@ impl Programs {
                 return Err(format!(
                     "the program {new} would start while {old} still runs, but a database has only one process: keep \
                      the name {old}, or remove {old} first, and add {new} when it has stopped"
-                ));
+                )
+                .into());
             }
         }
         Ok(())
@@ -405,12 +371,12 @@ impl Programs {
         self.handles.iter().any(|handle| is_selected(&handle.config.get()) && handle.obstacle().is_some())
     }
 
-    /// Returns whether a program already runs with the settings and ports that a deploy requests, so that the deploy
-    /// can skip its restart. The program must not be [busy](Self::is_busy).
+    /// Returns whether a program already runs with the settings `config` and the ports of its applications in `apps`,
+    /// so that a deploy can skip its restart. The program must not be [busy](Self::is_busy).
     ///
     /// # Errors
-    /// If the target could not start.
-    pub fn is_up_to_date(&self, Target { config, apps, is_rollback, .. }: &Target) -> Result<bool, String> {
+    /// If it could not start with these settings.
+    pub fn is_up_to_date(&self, config: &ProgramConfig, apps: &[AppConfig], purpose: Purpose) -> Result<bool, Failure> {
         let name = &config.name;
         let Some(handle) = self.handles.iter().find(|handle| handle.name() == *name) else { return Ok(false) };
         let Some(launcher) = &self.launcher else { return Ok(false) };
@@ -426,7 +392,7 @@ impl Programs {
             && !report.has_failed_trial;
 
         // A rollback skips the restart if the failed deploy has not changed the program, even if the program is down.
-        if *is_rollback {
+        if purpose == Purpose::Rollback {
             return Ok(is_same);
         }
 
@@ -439,11 +405,11 @@ impl Programs {
     }
 
     /// Describes why the launcher does not accept a program.
-    fn describe_rejection(&self, name: &ProgramName, error: &CommandError) -> String {
+    fn describe_rejection(&self, name: &ProgramName, error: &CommandError) -> Failure {
         let hint = self.report.get().old_launcher.map(|version| {
             format!(". The launcher of scrimp {version} has read the files: if they are correct, restart the backend")
         });
-        format!("program {name}: {error}{}", hint.unwrap_or_default())
+        format!("program {name}: {error}{}", hint.unwrap_or_default()).into()
     }
 
     /// Requests that the program of `target` is started or replaced, and returns a receiver for the result. Dropping
@@ -458,21 +424,22 @@ impl Programs {
         member: Member,
         limit: Duration,
         watch: Option<Duration>,
-    ) -> Result<oneshot::Receiver<Result<String, BackendError>>, String> {
+    ) -> Result<oneshot::Receiver<RestartResult>, Failure> {
         let name = target.config.name.clone();
         if self.handles.iter().all(|handle| handle.name() != name) {
-            let supervisor = self.supervisor(target.config.clone()).map_err(|error| error.to_string())?;
+            let supervisor = self.supervisor(target.config.clone()).map_err(|error| error.failure())?;
             self.add(supervisor);
         }
 
         let (reply, result) = oneshot::channel();
-        let request = RestartRequest { target: Some(target), deadline: limit, watch, member, reply };
+        let request =
+            RestartRequest { target: Some(target), deadline: limit, watch, member, reply: Reply::Deploy(reply) };
         if let Some(handle) = self.handles.iter().find(|handle| handle.name() == name)
             && handle.requests.try_send(request).is_ok()
         {
             return Ok(result);
         }
-        Err(format!("too many restarts of {name} are waiting"))
+        Err(format!("too many restarts of {name} are waiting").into())
     }
 
     /// Runs the supervisors until there is an event for the node. This is cancellation safe.
@@ -530,10 +497,15 @@ impl Programs {
             return;
         };
 
-        let request = RestartRequest { target: None, deadline: limit, watch, member: Member::alone(), reply };
+        let request = RestartRequest {
+            target: None,
+            deadline: limit,
+            watch,
+            member: Member::alone(),
+            reply: Reply::Client(reply),
+        };
         if let Err(full) = handle.requests.try_send(request) {
-            let text = "nothing has changed: too many restarts of this program are waiting";
-            let _ = full.into_inner().reply.send(Err(BackendError::Failed(text.to_owned())));
+            full.into_inner().reply.reject(RestartError::QueueFull);
         }
     }
 
@@ -594,15 +566,8 @@ impl Programs {
     #[must_use]
     pub fn state(&self) -> Handover {
         let running = self.handles.iter().filter(|handle| handle.is_active());
-        let port = |app: AppConfig| {
-            (app.app.name, Served { program: app.program, has_files: app.files.is_some(), port: app.app.port })
-        };
-
-        Handover {
-            programs: running.map(|handle| (handle.config.get(), handle.report.get())).collect(),
-            apps: self.shared.offering.apps().into_iter().map(port).collect(),
-            runs: self.shared.offering.runs(),
-        }
+        let programs = running.map(|handle| (handle.config.get(), handle.report.get()));
+        Handover::new(programs, self.shared.offering.apps(), self.shared.offering.runs())
     }
 
     /// Returns why an upgrade cannot hand over the programs now, or `None` if it can.

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_model::app::{App, AppState, Promotion};
 use scrimp_model::name::{AppName, NodeName};
 use scrimp_model::standby::{PrimaryChoice, next_primary_term, next_standby};
@@ -210,8 +211,8 @@ impl Offering {
         &self,
         names: &[AppName],
         promotion: Promotion,
-        undrain: impl Future<Output = Result<String, String>>,
-    ) -> Result<String, String> {
+        undrain: impl Future<Output = Result<String, Failure>>,
+    ) -> Result<String, Failure> {
         let is_named = |name: &AppName| names.is_empty() || names.contains(name);
         let has_internal_app = self.apps.get().all().any(|app| app.app.is_internal() && is_named(&app.app.name));
         if !has_internal_app {
@@ -257,7 +258,8 @@ impl Offering {
                 "{primary} has the database {name}, so it gets no connections here. Run `scrimp drain {name}` there first. \
                  {if_lost}"
             );
-            outcome = if names.is_empty() { outcome.map(|text| format!("{text}\n{refusal}")) } else { Err(refusal) };
+            outcome =
+                if names.is_empty() { outcome.map(|text| format!("{text}\n{refusal}")) } else { Err(refusal.into()) };
         }
 
         self.apps.send_modify(|own| own.promotions.clear());
@@ -286,7 +288,7 @@ fn to_text(databases: &BTreeMap<AppName, Terms>) -> String {
 }
 
 /// Parses the result of [`to_text`]. Fails if the line `end` is missing, which means that the file is truncated.
-fn from_text(text: &str) -> Result<BTreeMap<AppName, Terms>, String> {
+fn from_text(text: &str) -> Result<BTreeMap<AppName, Terms>, Failure> {
     if !text.lines().any(is_last_line) {
         return Err(scrimp_model::wire::DAMAGED.into());
     }
