@@ -456,7 +456,7 @@ fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool)
 
     // A plain `scrimp drain` is deliberate maintenance, and so not a problem. The balancers report a maintenance that
     // lasts too long.
-    let is_paused = |report: &&LocalAppReport| report.state.is_draining() && !report.app.settings.stays_drained;
+    let is_paused = |report: &&LocalAppReport| report.state.is_draining() && !report.app.status.stays_drained;
     // During a deploy the old program drains while the new one serves the same application, which is not a problem.
     let is_served = |name| apps.iter().any(|other| other.app.name == name && !other.state.is_draining());
 

@@ -376,7 +376,7 @@ impl<'a> Context<'a> {
             let (Some(node), Some(offer)) = (&member.name, &member.offer) else { continue };
             let internal = offer.apps.iter().map(|(app, _)| app).filter(|app| app.is_internal());
             let kept = internal.filter(|app| !offer.deleted.contains(&app.name));
-            let is_missed = |app: &&App| !app.settings.stays_drained || absent.contains_key(&app.name);
+            let is_missed = |app: &&App| !app.status.stays_drained || absent.contains_key(&app.name);
 
             for name in kept.filter(is_missed).map(|app| &app.name).collect::<BTreeSet<_>>() {
                 absent.entry(name).or_default().push(self.absent_backend(node, Some(member)));
@@ -576,7 +576,7 @@ impl<'a> Context<'a> {
             (None, AppState::Finishing) => {
                 ("draining", Some("it finishes open requests, and gets new ones only if no other can".into()))
             }
-            (None, AppState::Draining) if app.settings.stays_drained => {
+            (None, AppState::Draining) if app.status.stays_drained => {
                 ("draining", Some("it gets no new requests until `scrimp undrain`".into()))
             }
             (None, AppState::Draining | AppState::Pausing | AppState::Closing) => {
@@ -754,7 +754,7 @@ fn local_app(report: &LocalAppReport) -> LocalAppView {
             _ => None,
         },
         state: state.to_owned(),
-        stays_drained: report.app.settings.stays_drained,
+        stays_drained: report.app.status.stays_drained,
         reason: report.reason.as_ref().map(ToString::to_string),
     }
 }

@@ -17,7 +17,7 @@ use rules::RuleReader;
 use scrimp_external_discovery::Engine;
 use scrimp_health::{Check, CheckOptions};
 use scrimp_model::app::{
-    App, AppLimits, AppSettings, AppState, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Transport,
+    App, AppLimits, AppSettings, AppState, AppStatus, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Transport,
 };
 use scrimp_model::name::{
     AppName, DomainPattern, HTTP_PORT, PathPrefix, Port, ProgramName, SiteName, SmokePath, Weight,
@@ -182,6 +182,7 @@ pub(super) fn read<'n>(mut section: Section<'n>, reader: &'n TextReader) -> Opti
         paths,
         weight: weight?,
         settings: Arc::new(AppSettings { serves_files: files.is_some(), ..settings? }),
+        status: AppStatus::default(),
     };
 
     normalize(&mut app);

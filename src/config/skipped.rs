@@ -378,7 +378,7 @@ fn read_app(line: &str) -> Option<SavedApp> {
     let mut app = App::new(name.parse().ok()?, protocol.parse().ok()?, SOCKET_PORT, listen.parse().ok()?);
     app.domains = split(domains)?;
     app.paths = split(paths)?;
-    app.settings_mut().is_held = true;
+    app.status.is_held = true;
     Some(SavedApp { site: site.parse().ok()?, app })
 }
 

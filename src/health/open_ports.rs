@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use scrimp_model::app::{AppSettings, AppState, Protocol};
+use scrimp_model::app::{AppSettings, AppState, AppStatus, Protocol};
 use scrimp_model::backend::{BackendHealth, CONNECT_PROBE_TIMEOUT};
 use scrimp_model::pool::{Endpoint, EndpointKey, Path, Pools};
 use scrimp_sys::time::sleep_until;
@@ -46,11 +46,12 @@ struct EndpointState {
     /// When the endpoint's health or its application's state last changed.
     since: Instant,
     settings: Arc<AppSettings>,
+    status: AppStatus,
 }
 
 impl EndpointState {
     fn of(endpoint: &Endpoint) -> Self {
-        Self { since: endpoint.condition.since, settings: Arc::clone(&endpoint.settings) }
+        Self { since: endpoint.condition.since, settings: Arc::clone(&endpoint.settings), status: endpoint.status }
     }
 }
 

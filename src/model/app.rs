@@ -7,6 +7,7 @@ mod keys;
 mod limits;
 mod rules;
 mod settings;
+mod status;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ pub use rules::{
 pub(crate) use rules::{RuleInput, count_cases};
 use serde::{Deserialize, Serialize};
 pub use settings::AppSettings;
+pub use status::AppStatus;
 
 use crate::name::{AppName, DomainPattern, PathPrefix, Port, SiteName, Weight};
 use crate::rollout::Query;
@@ -272,6 +274,8 @@ pub struct App {
     /// How balancers treat the application's traffic. Clones of the application and its backends in pools share this
     /// value.
     pub settings: Arc<AppSettings>,
+    /// The state that the node adds at runtime.
+    pub status: AppStatus,
 }
 
 /// Whether a backend can take requests for an application.
@@ -470,16 +474,15 @@ impl App {
     #[must_use]
     pub fn with_largest_settings(&self, has_program: bool) -> Self {
         let mut app = self.clone();
-        let settings = app.settings_mut();
-        settings.is_local_only = true;
-        settings.stays_drained = true;
-        settings.has_wrong_status = true;
-        settings.promotion = if self.is_internal() { Promotion::Forced } else { Promotion::None };
+        app.status.is_local_only = true;
+        app.status.stays_drained = true;
+        app.status.has_wrong_status = true;
+        app.status.promotion = if self.is_internal() { Promotion::Forced } else { Promotion::None };
         // An offer has either this term or `primary_term`, which takes the same space.
-        settings.standby_term = self.is_database().then_some(u64::MAX);
+        app.status.standby_term = self.is_database().then_some(u64::MAX);
 
         let longest_release = || "x".repeat(crate::name::RELEASE_BYTES_MAX).parse().ok();
-        settings.release = if has_program { longest_release() } else { None };
+        app.settings_mut().release = if has_program { longest_release() } else { None };
         app
     }
 
@@ -502,6 +505,7 @@ impl App {
         if settings != *self.settings {
             self.settings = Arc::new(settings);
         }
+        self.status = self.status.for_protocol(self.protocol);
     }
 
     /// Whether the application is internal: only nodes with permission to use it reach it, and no balancer opens a port
@@ -570,6 +574,7 @@ impl App {
             paths: vec![PathPrefix::root()],
             weight: Weight::default(),
             settings: Arc::default(),
+            status: AppStatus::default(),
         }
     }
 

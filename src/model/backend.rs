@@ -32,7 +32,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::app::{AppLimits, AppSettings, AppState, Protocol};
+use crate::app::{AppLimits, AppSettings, AppState, AppStatus, Protocol};
 use crate::balance::Cookie;
 use crate::member::NodeId;
 use crate::name::{AppName, Hostname, NodeName, Weight};
@@ -381,6 +381,9 @@ pub struct Backend {
     /// The settings that this backend offers, unchanged. They apply to each request or connection that goes to it.
     #[serde(default, skip_serializing_if = "AppSettings::is_default")]
     pub settings: Arc<AppSettings>,
+    /// The state that this backend reports with the application.
+    #[serde(skip)]
+    pub status: AppStatus,
     /// This balancer's share of the cluster-wide limits in `settings`: see [`AppLimits::share`].
     #[serde(default, skip_serializing_if = "AppLimits::is_empty")]
     pub limits: AppLimits,
@@ -466,7 +469,7 @@ impl PartialEq for Backend {
             && (&self.app, self.has_domains, self.limits, self.tenths, self.priority)
                 == (&other.app, other.has_domains, other.limits, other.tenths, other.priority)
             && (&self.tunnel, self.cookie, self.is_far) == (&other.tunnel, other.cookie, other.is_far)
-            && (&self.pass, self.owner) == (&other.pass, other.owner)
+            && (&self.pass, self.owner, self.status) == (&other.pass, other.owner, other.status)
             && Arc::ptr_eq(&self.load, &other.load)
     }
 }

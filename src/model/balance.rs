@@ -197,6 +197,7 @@ pub(crate) mod tests {
             tunnel: None,
             has_domains: false,
             settings: Arc::default(),
+            status: crate::app::AppStatus::default(),
             limits: AppLimits::default(),
             weight: Weight::try_from(weight).unwrap(),
             priority: 0,

@@ -742,14 +742,14 @@ impl Pools {
     /// Returns how the open connections of `endpoint` must be drained, or `None` if it does not drain.
     #[must_use]
     pub fn drain_of(&self, endpoint: &Endpoint) -> Option<Drain> {
-        let Endpoint { condition, load, protocol, settings, .. } = endpoint;
+        let Endpoint { condition, load, protocol, status, .. } = endpoint;
         if self.is_deposed(endpoint) {
             return Some(closing_drain(endpoint));
         }
 
         // A database that is no longer the primary fails its health check with a wrong status. Close its connections,
         // which clients would keep in their connection pools, but only if another backend can take them.
-        let is_demoted = settings.has_wrong_status
+        let is_demoted = status.has_wrong_status
             && condition.app_state == AppState::Starting
             && protocol.transport() == Transport::Tcp;
         if is_demoted {

@@ -345,13 +345,11 @@ impl Offering {
             // Copy the persistent drains and the standbys of databases from the backend on this machine. While that
             // backend restarts, this balancer offers the databases in its place, and they must not get connections then.
             for database in backend_apps.iter().filter(|app| app.is_database()) {
-                let terms = database::Terms {
-                    standby: database.settings.standby_term,
-                    primary: database.settings.primary_term,
-                };
+                let terms =
+                    database::Terms { standby: database.status.standby_term, primary: database.status.primary_term };
                 self.set_terms(&database.name, terms);
 
-                let state = database.settings.stays_drained.then_some(AppState::Draining);
+                let state = database.status.stays_drained.then_some(AppState::Draining);
                 let names = std::slice::from_ref(&database.name);
                 if self.drains.persistent.get().of(&database.name) != state {
                     let _ = self.set_persistent_drain(names, state);
@@ -523,7 +521,7 @@ impl Offering {
 
         self.apply_drains_and_notice(&mut reports);
         drain_replaced(&mut reports, &apps);
-        self.fill_runtime_settings(&mut reports, &apps);
+        self.fill_status(&mut reports, &apps);
 
         // Tell this node's end of the tunnel about the applications before gossiping the offer. The tunnel then already
         // knows every application that a balancer may ask it to connect to.
@@ -563,8 +561,8 @@ impl Offering {
         }
     }
 
-    /// Fills in the application settings that come from the state of this node instead of its configuration.
-    fn fill_runtime_settings(&self, reports: &mut [LocalAppReport], apps: &Apps) {
+    /// Fills in the status and the release of each application, which come from the state of this node.
+    fn fill_status(&self, reports: &mut [LocalAppReport], apps: &Apps) {
         let persistent = self.drains.persistent.get();
         let file_releases = apps.served_releases.clone().unwrap_or_else(|| apps.file_releases());
 
@@ -588,14 +586,13 @@ impl Offering {
             let terms =
                 if database::can_be_standby(app) { apps.terms_of(&app.name) } else { database::Terms::default() };
 
-            let settings = app.settings_mut();
-            settings.is_local_only = is_local_only;
-            settings.release = release;
-            settings.stays_drained = stays_drained;
-            settings.has_wrong_status = *has_wrong_status;
-            settings.promotion = promotion.unwrap_or_default();
-            settings.standby_term = terms.standby;
-            settings.primary_term = terms.primary;
+            app.settings_mut().release = release;
+            app.status.is_local_only = is_local_only;
+            app.status.stays_drained = stays_drained;
+            app.status.has_wrong_status = *has_wrong_status;
+            app.status.promotion = promotion.unwrap_or_default();
+            app.status.standby_term = terms.standby;
+            app.status.primary_term = terms.primary;
         }
     }
 

@@ -12,7 +12,7 @@ use scrimp_config::args::Common;
 use scrimp_config::{AppConfig, Config, ConfigErrors, Mode, Purpose, Sources, keygen, restart_needed};
 use scrimp_generate::{Certificate, TemplateSource};
 use scrimp_health::Check;
-use scrimp_model::app::{App, AppSettings, PolicyName, Protocol};
+use scrimp_model::app::{App, AppSettings, AppStatus, PolicyName, Protocol};
 use scrimp_model::member::Role;
 use scrimp_model::name::{PathPrefix, Port, Weight};
 use scrimp_model::pool::{Allow, AllowRule};
@@ -382,6 +382,7 @@ fn all_settings_are_read() {
         paths: vec!["/shop".parse().unwrap()],
         weight: Weight::try_from(50).unwrap(),
         settings: AppSettings { policy: Some(PolicyName::Hash), ..AppSettings::default() }.into(),
+        status: AppStatus::default(),
     };
     assert_eq!(config.apps[0].app, web);
     assert_eq!(config.apps[0].address, Some(IpAddr::from([127, 0, 0, 2])));

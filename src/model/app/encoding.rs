@@ -1,7 +1,8 @@
 //! The encoding of an application in gossip. It lets nodes of different versions share a cluster.
 //!
 //! An application is encoded with postcard: name, protocol, ports, domains, path and weight, then a list of tagged
-//! fields in ascending order of their tags. Each setting that differs from its default is one field.
+//! fields in ascending order of their tags. Each value of the settings or the status that differs from its default is
+//! one field.
 //!
 //! A node may not understand a field: the tag is new, the value is new, or the setting does not exist for that
 //! protocol. The node then skips the field, unless the sender has marked it as required. In that case a balancer
@@ -16,7 +17,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{App, AppSettings, Protocol, Rule};
+use super::{App, AppSettings, AppStatus, Protocol, Rule};
 use crate::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 use crate::wire::{self, Variant};
 
@@ -50,7 +51,7 @@ impl fmt::Debug for RawField {
     }
 }
 
-/// One setting that this version knows, with its value in an [`AppSettings`] or a [`Rule`].
+/// One field that this version knows, with its value in an [`AppSettings`], an [`AppStatus`] or a [`Rule`].
 pub(super) struct Field<'a> {
     pub(super) tag: u16,
     /// The setting's name in a configuration file.
@@ -106,6 +107,30 @@ impl<'a> Field<'a> {
             protocols,
             value: Box::new(RuleList(rules)),
         }
+    }
+
+    /// Describes an optional value that scrimp finds by itself. It needs no support from templates.
+    pub(super) fn without_key<T>(tag: u16, name: &'static str, value: &'a mut T, protocols: &'static [Protocol]) -> Self
+    where
+        T: Default + PartialEq + Serialize + DeserializeOwned,
+    {
+        let is_on = *value != T::default();
+        let value = Box::new(value);
+        Self {
+            tag,
+            name,
+            is_required: false,
+            is_on,
+            is_for_templates: false,
+            is_only_in_rules: false,
+            protocols,
+            value,
+        }
+    }
+
+    /// Marks a value without which a balancer must not serve the application.
+    pub(super) fn mark_required(self) -> Self {
+        Self { is_required: true, ..self }
     }
 
     /// If `is_off`, marks the setting as explicitly turned off, as by `"off"`. Gossip still carries the value, but it
@@ -216,14 +241,27 @@ fn decode_fields(mut known: Vec<Field<'_>>, mut received: Vec<RawField>, protoco
     received
 }
 
+/// Resets the `fields` that `protocol` cannot have.
+fn clear_unsupported(fields: Vec<Field<'_>>, protocol: Protocol) {
+    for mut field in fields {
+        if !field.protocols.contains(&protocol) {
+            field.value.clear();
+        }
+    }
+}
+
+impl AppStatus {
+    /// Returns this status without the values that `protocol` cannot have.
+    pub(super) fn for_protocol(mut self, protocol: Protocol) -> Self {
+        clear_unsupported(self.fields(), protocol);
+        self
+    }
+}
+
 impl AppSettings {
     /// Returns these settings without those that `protocol` cannot have.
     pub(super) fn for_protocol(mut self, protocol: Protocol) -> Self {
-        for mut field in self.fields() {
-            if !field.protocols.contains(&protocol) {
-                field.value.clear();
-            }
-        }
+        clear_unsupported(self.fields(), protocol);
         self
     }
 
@@ -251,7 +289,7 @@ pub(super) struct EncodedApp {
 
 impl From<App> for EncodedApp {
     fn from(app: App) -> Self {
-        let App { name, protocol, port, listen, domains, paths, weight, settings } = app;
+        let App { name, protocol, port, listen, domains, paths, weight, settings, mut status } = app;
         let mut paths = paths.into_iter();
         let path = paths.next().unwrap_or_default();
         let mut more_paths: Vec<PathPrefix> = paths.collect();
@@ -259,7 +297,7 @@ impl From<App> for EncodedApp {
         // Keep the fields that this version does not understand, so that they survive decoding and encoding again.
         let mut settings = Arc::unwrap_or_clone(settings);
         let unknown = settings.unknown.take().into_iter().chain(settings.ignored.drain(..)).collect();
-        let fields = encode_fields(all_fields(&mut settings, &mut more_paths), unknown);
+        let fields = encode_fields(all_fields(&mut settings, &mut status, &mut more_paths), unknown);
 
         Self { name, protocol: Variant(Some(protocol)), port, listen, domains, path, weight, fields }
     }
@@ -283,19 +321,25 @@ impl TryFrom<EncodedApp> for App {
         let protocol = protocol.0.unwrap_or(Protocol::Http);
 
         let mut settings = AppSettings::default();
+        let mut status = AppStatus::default();
         let mut paths = Vec::new();
-        let unknown = decode_fields(all_fields(&mut settings, &mut paths), fields, protocol);
+        let unknown = decode_fields(all_fields(&mut settings, &mut status, &mut paths), fields, protocol);
         paths.insert(0, path);
 
         let (required, ignored): (Vec<_>, Vec<_>) = unknown.into_iter().partition(|field| field.is_required);
         let unknown = required.into_iter().next().or(unknown_protocol);
         let settings = Arc::new(AppSettings { unknown, ignored, ..settings });
-        Ok(Self { name, protocol, port, listen, domains, paths, weight, settings })
+        Ok(Self { name, protocol, port, listen, domains, paths, weight, settings, status })
     }
 }
 
-fn all_fields<'a>(settings: &'a mut AppSettings, more_paths: &'a mut Vec<PathPrefix>) -> Vec<Field<'a>> {
+fn all_fields<'a>(
+    settings: &'a mut AppSettings,
+    status: &'a mut AppStatus,
+    more_paths: &'a mut Vec<PathPrefix>,
+) -> Vec<Field<'a>> {
     let mut fields = settings.fields();
+    fields.extend(status.fields());
     fields.push(Field::optional(MORE_PATHS, "path", more_paths, HTTP));
     fields
 }
@@ -305,7 +349,7 @@ mod tests {
     use std::num::{NonZeroU32, NonZeroU64};
 
     use super::*;
-    use crate::app::{AppLimits, Clients, PolicyName, ProxyProtocol};
+    use crate::app::{AppLimits, Clients, PolicyName, Promotion, ProxyProtocol};
 
     fn app(protocol: Protocol) -> App {
         App::new("web".parse().unwrap(), protocol, Port::new(8080).unwrap(), Port::new(80).unwrap())
@@ -361,6 +405,35 @@ mod tests {
     }
 
     #[test]
+    fn status_is_encoded_among_the_settings() {
+        let mut app = app(Protocol::Tcp);
+        app.settings_mut().has_health_port = true;
+        app.status = AppStatus {
+            stays_drained: true,
+            has_wrong_status: true,
+            promotion: Promotion::Forced,
+            standby_term: Some(5),
+            primary_term: Some(6),
+            is_local_only: true,
+            is_held: true,
+        };
+
+        let encoded = EncodedApp::from(app.clone());
+        let expected = [
+            field(10, true, &[1]),
+            field(28, false, &[1]),
+            field(40, false, &[1]),
+            field(41, false, &[1]),
+            field(42, false, &[2]),
+            field(45, false, &[1, 5]),
+            field(46, false, &[1, 6]),
+            field(47, false, &[1]),
+        ];
+        assert_eq!(encoded.fields, expected);
+        assert_eq!(App::try_from(encoded), Ok(app));
+    }
+
+    #[test]
     fn unknown_field_is_skipped_unless_required() {
         let compressed = AppSettings { compress: true, ..AppSettings::default() };
         let new_tag = (900, &b"anything"[..]);
@@ -390,9 +463,11 @@ mod tests {
     fn format_of_the_tags() {
         use crate::testing::{Growth, check_text};
         let mut settings = AppSettings::default();
+        let mut status = AppStatus::default();
         let tags: String = settings
             .fields()
             .iter()
+            .chain(&status.fields())
             .map(|field| format!("{} {} {}\n", field.tag, field.name, field.is_required))
             .collect();
 

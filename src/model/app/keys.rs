@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::encoding::{Field, HTTP};
-use super::{AppSettings, FixedHeader, Rule};
+use super::{AppSettings, AppStatus, FixedHeader, Rule};
 
 /// The name of a setting of an application or of one of its rules, such as `max-body`. Whatever serves the clients has
 /// to implement it: scrimp's proxy, nginx or HAProxy.
@@ -35,7 +35,9 @@ impl AppKey {
     pub fn name_of_tag(tag: u16) -> Option<&'static str> {
         let mut settings = AppSettings::default();
         let mut rule = Rule::default();
-        settings.fields().iter().chain(&rule.fields()).find(|field| field.tag == tag).map(|field| field.name)
+        let mut status = AppStatus::default();
+        let fields = [settings.fields(), rule.fields(), status.fields()];
+        fields.iter().flatten().find(|field| field.tag == tag).map(|field| field.name)
     }
 
     fn of(field: &Field<'_>) -> Option<Self> {

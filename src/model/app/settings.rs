@@ -43,7 +43,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::encoding::{Field, HTTP, RawField};
-use super::{AppLimits, Clients, IgnoredName, PolicyName, Promotion, Protocol, ProxyProtocol, Rule};
+use super::{AppLimits, Clients, IgnoredName, PolicyName, Protocol, ProxyProtocol, Rule};
 use crate::name::{Hostname, PathPrefix, Release, SmokePath};
 
 /// Default of `drain-grace`. It must stay below the 5 s that a stopping balancer gives its last clients, so that their
@@ -117,37 +117,10 @@ pub struct AppSettings {
     /// The release that serves the application: the last component of `program.directory`, after symlinks are resolved.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub release: Option<Release>,
-    /// Whether the application stays drained until `scrimp undrain`. The backend sets this; it cannot be configured.
-    #[serde(skip)]
-    pub stays_drained: bool,
-    /// Whether the application responds to its health check with an unexpected status, as a database does that is no
-    /// longer the primary. The backend sets this at runtime; it cannot be configured.
-    #[serde(skip)]
-    pub has_wrong_status: bool,
     /// Whether the application is a database whose health check has its own port. Such a check reports which machine is
     /// the primary.
     #[serde(skip)]
     pub has_health_port: bool,
-    /// Whether a running `scrimp undrain` asks the balancers to make this machine the database's primary. The backend
-    /// sets this at runtime; it cannot be configured.
-    #[serde(skip)]
-    pub promotion: Promotion,
-    /// If this machine is a standby of the database: the latest term in which another machine was the primary. The
-    /// backend sets this at runtime; it cannot be configured.
-    #[serde(skip)]
-    pub standby_term: Option<u64>,
-    /// Unless this machine is a standby of the database: the latest term in which it was the primary. The backend sets
-    /// this at runtime; it cannot be configured.
-    #[serde(skip)]
-    pub primary_term: Option<u64>,
-    /// Whether the application does not listen at its node's address, so that only the tunnel reaches it. The backend
-    /// finds that out; it is not a key of the configuration.
-    #[serde(skip)]
-    pub is_local_only: bool,
-    /// Whether the application belongs to a site that its node has skipped. The offer then only holds the routes, and
-    /// its other settings are placeholders. The node sets this at runtime; it cannot be configured.
-    #[serde(skip)]
-    pub is_held: bool,
     /// The first required field of a received offer that this version does not understand. Balancers reject the
     /// application if there is one.
     #[serde(skip)]
@@ -187,14 +160,7 @@ impl AppSettings {
             smoke_test,
             first_domain,
             release,
-            stays_drained,
-            has_wrong_status,
             has_health_port,
-            promotion,
-            standby_term,
-            primary_term,
-            is_local_only,
-            is_held,
             unknown: _,
             ignored: _,
         } = self;
@@ -208,10 +174,9 @@ impl AppSettings {
             Field::optional(5, "connection-bandwidth", connection_bandwidth, STREAMS),
             Field::optional(6, "bandwidth", bandwidth, STREAMS),
             Field::optional(7, "buffer-requests", buffer_requests, HTTP),
-            Field::required(10, "local-only", is_local_only, &Protocol::ALL).not_for_templates(),
             Field::optional(12, "drain-grace", drain_grace_ms, &Protocol::ALL),
             // The tags that are skipped in this list are in use elsewhere: 8, 13 to 19, 29 to 34, 38 and 43 by
-            // `Rule::fields`, and 20 by `MORE_PATHS`.
+            // `Rule::fields`, 10, 28, 40, 42 and 45 to 47 by `AppStatus::fields`, and 20 by `MORE_PATHS`.
             Field::optional(21, "canonical", canonical, HTTP),
             Field::required(22, "strip-path", strip_path, HTTP),
             Field::rules(23, "rule", rules, HTTP),
@@ -222,7 +187,6 @@ impl AppSettings {
             Field::optional(25, "smoke-test", smoke_test, HTTP).not_for_templates(),
             Field::optional(26, "first-domain", first_domain, HTTP).not_for_templates(),
             Field::optional(27, "release", release, &Protocol::ALL).not_for_templates(),
-            Field::optional(28, "stays-drained", stays_drained, &Protocol::ALL).not_for_templates(),
             Field::required(35, "dotfiles", denies_dotfiles, HTTP),
             Field::required(36, "rewrite-location", keeps_location, HTTP),
             // The nginx and HAProxy templates need no support for `auth-path`: they serve a login server like any other
@@ -231,15 +195,10 @@ impl AppSettings {
             // The nginx and HAProxy templates need no support for `priority`: scrimp applies it first, and gives them
             // only the serving backends and the next backups.
             Field::optional(39, "priority", priority, &Protocol::ALL).not_for_templates(),
-            Field::optional(40, "wrong-status", has_wrong_status, &Protocol::ALL).not_for_templates(),
             Field::optional(41, "health-port", has_health_port, &[Tcp]).not_for_templates(),
-            Field::optional(42, "promotion", promotion, &[Http, Tcp]).not_for_templates(),
             // The nginx and HAProxy templates need no support for `cache-ignore`: it has no effect without `cache`,
             // which is already reported if a template does not apply it.
             Field::optional(44, "cache-ignore", cache_ignore, HTTP).not_for_templates(),
-            Field::optional(45, "standby", standby_term, &[Tcp]).not_for_templates(),
-            Field::optional(46, "primary", primary_term, &[Tcp]).not_for_templates(),
-            Field::optional(47, "held", is_held, &Protocol::ALL).not_for_templates(),
         ];
 
         fields.extend(root.fields().into_iter().filter(|field| !field.is_only_in_rules));
@@ -300,14 +259,7 @@ impl AppSettings {
             smoke_test: None,
             first_domain: None,
             release: None,
-            stays_drained: false,
-            has_wrong_status: false,
             has_health_port: false,
-            promotion: Promotion::None,
-            standby_term: None,
-            primary_term: None,
-            is_local_only: false,
-            is_held: false,
             unknown: None,
             ignored: Vec::new(),
         }
@@ -373,13 +325,15 @@ mod tests {
     use std::num::NonZeroU64;
 
     use super::*;
+    use crate::app::AppStatus;
 
     #[test]
     fn tags_are_unique_and_ascend_in_rules() {
         let tags = |fields: Vec<Field<'_>>| fields.iter().map(|field| field.tag).collect::<Vec<_>>();
         let mut rule = Rule::default();
         let only_in_rules = rule.fields().into_iter().filter(|field| field.is_only_in_rules).collect();
-        let mut all = [tags(AppSettings::default().fields()), tags(only_in_rules)].concat();
+        let mut all =
+            [tags(AppSettings::default().fields()), tags(AppStatus::default().fields()), tags(only_in_rules)].concat();
         all.sort_unstable();
 
         for tags in [all, tags(Rule::default().fields())] {

@@ -13,7 +13,7 @@ use super::{
     AutoHttps, Database, Ejection, Pool, PoolInputs, Pools, PortRoutes, ProgramPair, Refused, Route, known, ready_port,
     slow_start,
 };
-use crate::app::{AppSettings, PolicyName, RuleTable, Transport};
+use crate::app::{AppSettings, AppStatus, PolicyName, RuleTable, Transport};
 use crate::backend::{Backend, BackendHealth};
 use crate::balance::Balancer;
 use crate::distance;
@@ -49,7 +49,9 @@ pub(super) type Claims = BTreeMap<AppName, Claim>;
 pub(super) struct Claim {
     /// The settings of all backends that claim the route for this application, whatever their state.
     pub(super) offered: Vec<Arc<AppSettings>>,
-    /// The placeholder settings of a node that only holds the route, if there is one: see [`AppSettings::is_held`].
+    /// Which of those backends the user has drained.
+    pub(super) drains: Drains,
+    /// The placeholder settings of a node that only holds the route, if there is one: see [`AppStatus::is_held`].
     /// They are not among `offered`.
     pub(super) held: Option<Arc<AppSettings>>,
     /// The backends whose application is ready.
@@ -73,6 +75,29 @@ pub(super) struct Claim {
     pub(super) key: Option<KeyOwner>,
     /// Since when all backends of the route have been drained by the user: see [`Pool::drained_since`].
     drained_since: Option<Instant>,
+}
+
+/// Sums up the status of a claim's backends, to decide whether its route is in maintenance.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Drains {
+    /// Whether the user has drained a backend.
+    has_drained: bool,
+    /// Whether a standby of a database is not drained.
+    has_standby: bool,
+    /// Whether a backend is neither drained nor a standby.
+    has_other: bool,
+}
+
+impl Drains {
+    pub(super) fn add(&mut self, status: AppStatus) {
+        if status.stays_drained {
+            self.has_drained = true;
+        } else if status.standby_term.is_some() {
+            self.has_standby = true;
+        } else {
+            self.has_other = true;
+        }
+    }
 }
 
 /// The priority of an application when HTTP and TCP applications compete for a port, the highest first. It does not
@@ -119,8 +144,8 @@ impl Claim {
             return false;
         }
 
-        let has_drain = self.offered.iter().any(|settings| settings.stays_drained);
-        self.offered.iter().all(|settings| settings.stays_drained || (has_drain && settings.standby_term.is_some()))
+        let Drains { has_drained, has_standby, has_other } = self.drains;
+        !has_other && (has_drained || !has_standby)
     }
 }
 

@@ -50,7 +50,7 @@ impl<'a> Deletions<'a> {
                 still_offered.extend(offered.filter(|entry| by_node.contains(entry)));
 
                 if member.state == MemberState::Left {
-                    let is_kept = |app: &&App| !app.settings.stays_drained && !offer.deleted.contains(&app.name);
+                    let is_kept = |app: &&App| !app.status.stays_drained && !offer.deleted.contains(&app.name);
                     stopped.extend(offer.apps.iter().map(|(app, _)| app).filter(is_kept).map(|app| (app, node)));
                 }
             }

@@ -156,7 +156,7 @@ impl<'a> ClusterMap<'a> {
         // it is on this machine, its port must differ from all ports that this node has bound, at whatever address.
         let is_scrimp = self.gossip.contains(&(address, app.protocol.transport().ip_protocol()))
             || self.is_own_socket(ip, app)
-            || (app.settings.is_local_only && self.is_here(ip) && self.own_binds(app).next().is_some());
+            || (app.status.is_local_only && self.is_here(ip) && self.own_binds(app).next().is_some());
         // For a member behind NAT, `ip` is its router's address and the application listens on another machine. So its
         // port cannot conflict with one that scrimp uses at `ip`.
         if is_scrimp && !member.is_behind_nat {

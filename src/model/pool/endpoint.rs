@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::offers::OfferedApp;
 use super::paths::{Path, Way};
 use crate::Failure;
-use crate::app::{App, AppSettings, AppState, Protocol};
+use crate::app::{App, AppSettings, AppState, AppStatus, Protocol};
 use crate::backend::{AppLoad, BackendHealth, Condition, ConnectFailure, HealthReason, Load};
 use crate::member::{Member, NodeId};
 use crate::name::{AppName, DomainPattern, NodeName, Port};
@@ -54,6 +54,8 @@ pub struct Endpoint {
     pub listen: Port,
     /// The application's settings, as this backend offers them.
     pub settings: Arc<AppSettings>,
+    /// The state that the backend reports with the application.
+    pub status: AppStatus,
     /// The application's smoke test, if it has one.
     pub smoke_test: Option<Arc<SmokeTest>>,
     /// Whether this balancer sends requests to the endpoint, why, and since when.
@@ -320,6 +322,7 @@ impl<'a> Endpoints<'a> {
             protocol: app.protocol,
             listen: app.listen,
             settings: Arc::clone(&app.settings),
+            status: app.status,
             smoke_test: app.smoke_test().map(Arc::new),
             condition,
             load: Arc::clone(&load),
@@ -362,6 +365,7 @@ impl Endpoint {
             protocol: Protocol::Http,
             listen: Port::new(80).expect("a valid port"),
             settings: Arc::default(),
+            status: AppStatus::default(),
             smoke_test: None,
             condition,
             load,

@@ -13,7 +13,7 @@ use super::primary::Candidate;
 use super::stable_alias::StableAliases;
 use super::verdicts::{Verdict, Verdicts, unusable};
 use super::{Aliases, Allow, Endpoint, EndpointKey, ListedApp, ListedBackend, PoolInputs, Pools, Refused};
-use crate::app::{App, AppSettings, AppState, PATHS_MAX, Transport};
+use crate::app::{App, AppSettings, AppState, AppStatus, PATHS_MAX, Transport};
 use crate::backend::{Backend, BackendHealth, ConnectFailure, FULL_SHARE, HealthReason, Load};
 use crate::deploy::Takeover;
 use crate::member::{Member, MemberState, NodeId, Role, Roster};
@@ -204,6 +204,7 @@ impl OfferReader<'_> {
                 let claim = self.claim(app, host, path);
                 claim.has_unlimited = true;
                 claim.offered.push(Arc::clone(&offered));
+                claim.drains.add(app.status);
                 claim.nodes.push(me);
             }
 
@@ -247,6 +248,7 @@ impl OfferReader<'_> {
         // An unusable application gets no endpoint, but still claims its routes. Otherwise a broader route would get
         // the requests that the application's settings may protect.
         let settings = offered_settings(app, unusable.is_none());
+        let status = if unusable.is_none() { app.status } else { AppStatus::default() };
         let backend = match unusable {
             Some(refusal) => {
                 self.refuse(member, app, health.reason, refusal);
@@ -254,7 +256,7 @@ impl OfferReader<'_> {
             }
             None => self.add_endpoint(offered, &way, health),
         };
-        self.add_claims(offered, health, &settings, backend.as_ref());
+        self.add_claims(offered, health, &settings, status, backend.as_ref());
 
         backend.map(|ready| ready.backend)
     }
@@ -384,6 +386,7 @@ impl OfferReader<'_> {
         offered: OfferedApp<'_>,
         health: Health,
         settings: &Arc<AppSettings>,
+        status: AppStatus,
         backend: Option<&ReadyBackend>,
     ) {
         let OfferedApp { member, node_name, app, .. } = offered;
@@ -402,16 +405,17 @@ impl OfferReader<'_> {
 
             // Keep the placeholder settings of a skipped site out of the merge. They would change who may reach the
             // application on the other machines, and how its pages are cached.
-            if app.settings.is_held {
+            if app.status.is_held {
                 claim.held = Some(Arc::clone(settings));
             } else {
                 claim.offered.push(Arc::clone(settings));
+                claim.drains.add(status);
             }
 
             if health.reason.health() != BackendHealth::Down {
                 claim.nodes.push(member.id);
                 claim.names.insert(node_name.clone());
-                claim.is_in_service |= !settings.stays_drained;
+                claim.is_in_service |= !status.stays_drained;
             }
 
             if may_serve && let Some(backend) = backend {
@@ -596,6 +600,7 @@ fn backend(offered: OfferedApp<'_>, way: &Way, load: Arc<Load>) -> Backend {
         tunnel: way.tunnel.clone(),
         has_domains: !app.domains.is_empty(),
         settings: Arc::clone(&app.settings),
+        status: app.status,
         limits: app.settings.limits,
         weight: app.weight,
         priority: 0,

@@ -12,7 +12,7 @@ use crate::name::Release;
 /// The validity of a backend's cached responses, the best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Validity {
-    /// The backend is still ready, and its settings have not changed.
+    /// The backend is still ready, and its settings and status have not changed.
     Current,
     /// The cached responses may be served only as a fallback, while no backend can respond.
     Stale,
@@ -69,13 +69,14 @@ impl Origin {
         self.settings().is_some_and(|own| own == *settings)
     }
 
-    /// Whether this is the origin of `backend`, with its current key, limits and settings.
+    /// Whether this is the origin of `backend`, with its current key, limits, status and settings.
     #[must_use]
     pub fn is_of(&self, backend: &Backend) -> bool {
-        let Backend { load, pass, limits, .. } = &*self.backend;
+        let Backend { load, pass, limits, status, .. } = &*self.backend;
         Arc::ptr_eq(load, &backend.load)
             && *pass == backend.pass
             && *limits == backend.limits
+            && *status == backend.status
             && self.has_settings(&backend.settings)
     }
 
@@ -83,7 +84,7 @@ impl Origin {
     /// keeps the worst result that it has seen.
     #[must_use]
     pub fn validity(&self, pools: &Pools) -> Validity {
-        let Backend { node, node_name, settings, load, .. } = &*self.backend;
+        let Backend { node, node_name, settings, status, load, .. } = &*self.backend;
         if load.revoked.is_cancelled() {
             return Validity::Purged;
         }
@@ -93,7 +94,10 @@ impl Origin {
         }
 
         let is_unchanged = |current: &Endpoint| {
-            Arc::ptr_eq(&current.load, load) && current.node == *node && self.has_settings(&current.settings)
+            Arc::ptr_eq(&current.load, load)
+                && current.node == *node
+                && current.status == *status
+                && self.has_settings(&current.settings)
         };
         if pools.endpoints.get(&self.backend.key()).is_some_and(|current| is_ready(current) && is_unchanged(current)) {
             return Validity::Current;

@@ -114,7 +114,7 @@ impl<'a> Paths<'a> {
             // internet. Skip that for an application behind NAT that listens only locally, because the router may
             // forward that port to another machine. Also skip it on this machine, where a connection passes no
             // firewall.
-            let is_elsewhere = member.is_behind_nat && app.settings.is_local_only;
+            let is_elsewhere = member.is_behind_nat && app.status.is_local_only;
             let can_test = !is_elsewhere && !map.is_here(address.ip()) && app.port != SOCKET_PORT;
             Path::Tunnel { is_public: can_test && is_public(address.ip()) }
         } else if target.as_ref().is_some_and(|target| self.is_blocked(target, app.protocol)) {
@@ -155,7 +155,7 @@ impl<'a> Paths<'a> {
     /// Returns the address at which this balancer connects directly to an application that it offers itself, or `None`
     /// if the application must be reached through the tunnel.
     fn own_address(&self, me: &Member, app: &App, advertised: SocketAddr) -> Option<SocketAddr> {
-        if !app.settings.is_local_only && !me.is_behind_nat {
+        if !app.status.is_local_only && !me.is_behind_nat {
             return Some(advertised);
         }
 
@@ -180,7 +180,7 @@ impl<'a> Paths<'a> {
 
         let mut ends = self.me.into_iter().chain([member]);
         let is_allowed = ends.all(|end| direct.tolerates(end.address.ip())) && !takes_tunnel;
-        let is_possible = !member.is_behind_nat && !app.settings.is_local_only;
+        let is_possible = !member.is_behind_nat && !app.status.is_local_only;
         is_allowed && is_possible
     }
 

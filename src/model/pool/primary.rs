@@ -64,16 +64,16 @@ impl Candidate {
 
     /// Whether the user has drained this offer, and it no longer gets new connections.
     fn is_drained(&self) -> bool {
-        self.app.settings.stays_drained && matches!(self.state, AppState::Draining | AppState::Closing)
+        self.app.status.stays_drained && matches!(self.state, AppState::Draining | AppState::Closing)
     }
 
     fn is_standby(&self) -> bool {
-        self.app.settings.standby_term.is_some()
+        self.app.status.standby_term.is_some()
     }
 
     /// Whether `scrimp undrain NAME` runs on the machine, and asks to make it the primary.
     fn has_command(&self) -> bool {
-        self.app.settings.promotion != Promotion::None
+        self.app.status.promotion != Promotion::None
     }
 
     /// Whether the machine is a standby, and no command asks to change that.
@@ -90,7 +90,7 @@ impl Candidate {
     /// machine is not the primary.
     fn is_idle_on_purpose(&self) -> bool {
         let passes_check = self.state == AppState::Ready && !self.is_down();
-        self.app.settings.stays_drained || (self.has_check() && !passes_check)
+        self.app.status.stays_drained || (self.has_check() && !passes_check)
     }
 
     /// Whether the offer competes to be the primary.
@@ -165,7 +165,7 @@ impl Election {
         }
 
         let rivals = offers.iter().filter(|offer| !self.is_primary(offer) && !offer.is_down());
-        let claims = rivals.filter_map(|offer| offer.app.settings.primary_term);
+        let claims = rivals.filter_map(|offer| offer.app.status.primary_term);
         let Some(claim) = claims.filter(|claim| *claim > self.term).max() else { return };
 
         // The next term will be as late as the claim. Limit it, so that a forged one cannot push the terms ahead of the
@@ -186,7 +186,7 @@ impl Election {
             return None;
         }
 
-        let claim = |offer: &&Candidate| offer.app.settings.primary_term;
+        let claim = |offer: &&Candidate| offer.app.status.primary_term;
         let rivals = offers.iter().filter(|offer| !self.is_primary(offer));
         rivals.filter(|offer| claim(offer) >= Some(self.claimed_term)).max_by_key(claim)
     }
@@ -198,7 +198,7 @@ impl Election {
         let mut term = self.term;
 
         // A balancer that has lost its state continues with the term that the primary has saved.
-        let saved = offer.and_then(|offer| offer.app.settings.primary_term);
+        let saved = offer.and_then(|offer| offer.app.status.primary_term);
         if let Some(saved) = saved
             && saved <= now.saturating_add(CLOCK_SKEW_MAX)
         {
@@ -240,7 +240,7 @@ impl Election {
             self.has_check = first.has_check();
 
             // A drain with busy connections returns to `Finishing` for a while. That does not take the release back.
-            let is_draining = |offer: &Candidate| self.is_released && offer.app.settings.stays_drained;
+            let is_draining = |offer: &Candidate| self.is_released && offer.app.status.stays_drained;
             self.is_released =
                 primary_offers.iter().all(|offer| offer.is_drained() || is_draining(offer) || offer.stays_standby());
         }
@@ -249,7 +249,7 @@ impl Election {
             self.is_contested = false;
         } else if self.primary.is_none() {
             // A machine that was the primary may have the newest data, even if it is drained.
-            let is_rival = |offer: &&Candidate| offer.competes() || offer.app.settings.primary_term.is_some();
+            let is_rival = |offer: &&Candidate| offer.competes() || offer.app.status.primary_term.is_some();
             let rivals: BTreeSet<_> = offers.iter().filter(is_rival).map(|offer| &offer.name).collect();
             self.is_contested |= rivals.len() > 1;
         }
@@ -322,7 +322,7 @@ impl Election {
 
         let primary_offers = self.offers_of_primary(offers);
         let is_down = primary_offers.iter().all(|offer| offer.is_down());
-        let is_promoted = match offer.app.settings.promotion {
+        let is_promoted = match offer.app.status.promotion {
             Promotion::None => false,
             Promotion::Asked if self.has_missed_move() => {
                 let has_consent = |claimant: &Candidate| claimant.name == offer.name || claimant.is_drained();
@@ -628,8 +628,8 @@ mod tests {
         };
 
         let mut forged = offer(2);
-        forged.app.settings_mut().primary_term = Some(u64::MAX);
-        forged.app.settings_mut().promotion = Promotion::Forced;
+        forged.app.status.primary_term = Some(u64::MAX);
+        forged.app.status.promotion = Promotion::Forced;
 
         let mut own = Elections::read("primary db 1 db-1 db-1 \n");
         for is_starting in [true, false, false] {
@@ -638,7 +638,7 @@ mod tests {
 
         // A command ends the suspension, and the claim leaves no trace in the term.
         let mut asking = offer(1);
-        asking.app.settings_mut().promotion = Promotion::Asked;
+        asking.app.status.promotion = Promotion::Asked;
         assert_eq!(run(&mut own, false, [asking, forged.clone()]), "db-1".parse().ok());
         assert_eq!(run(&mut own, false, [offer(1), forged]), "db-1".parse().ok());
         assert_eq!(own.to_string(), format!("primary db {now} db-1 db-1 \n"));

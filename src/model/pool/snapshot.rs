@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{AutoHttps, Ejection, LocalApp, Pool, PoolSettings, Pools, Route, routes};
-use crate::app::{AppSettings, IpProtocol, RuleTable, Transport};
+use crate::app::{AppSettings, AppStatus, IpProtocol, RuleTable, Transport};
 use crate::backend::Backend;
 use crate::balance::Balancer;
 use crate::name::{AppName, DomainPattern, PathPrefix, Port};
@@ -50,9 +50,27 @@ struct SavedPool {
     /// snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rules: Option<Arc<RuleTable>>,
+    #[serde(serialize_with = "serialize_backends")]
     backends: Vec<Arc<Backend>>,
+    #[serde(serialize_with = "serialize_backends")]
     backups: Vec<Arc<Backend>>,
     is_last_resort: bool,
+}
+
+/// A [`Backend`] leaves out its `settings` if nothing is set. In a snapshot, one that has a status keeps that field.
+fn serialize_backends<S: serde::Serializer>(backends: &[Arc<Backend>], serializer: S) -> Result<S::Ok, S::Error> {
+    #[derive(Serialize)]
+    struct SavedBackend<'a> {
+        #[serde(flatten)]
+        backend: &'a Backend,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        settings: Option<&'a AppSettings>,
+    }
+
+    serializer.collect_seq(backends.iter().map(|backend| {
+        let has_only_status = backend.settings.is_default() && backend.status != AppStatus::default();
+        SavedBackend { backend, settings: has_only_status.then_some(&*backend.settings) }
+    }))
 }
 
 /// A route of a [`Snapshot`] refers to a pool that the snapshot does not have.

@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::{Addresses, Aliases, Endpoint, EndpointKey, PoolInputs, Pools};
-use crate::app::{App, AppSettings, AppState, Protocol};
+use crate::app::{App, AppSettings, AppState, AppStatus, Protocol};
 use crate::backend::Backend;
 use crate::member::Member;
 
@@ -108,16 +108,10 @@ pub(super) fn can_change_program(app: &App) -> bool {
 /// Returns `app` with a placeholder for its port, and without the fields that describe its program and not the treatment of its
 /// requests.
 fn as_in_file(app: &App) -> App {
-    let settings = AppSettings {
-        release: None,
-        smoke_test: None,
-        stays_drained: false,
-        has_wrong_status: false,
-        has_health_port: false,
-        is_local_only: false,
-        ..AppSettings::clone(&app.settings)
-    };
-    App { port: app.listen, settings: Arc::new(settings), ..app.clone() }
+    let settings =
+        AppSettings { release: None, smoke_test: None, has_health_port: false, ..AppSettings::clone(&app.settings) };
+    let status = AppStatus { stays_drained: false, has_wrong_status: false, is_local_only: false, ..app.status };
+    App { port: app.listen, settings: Arc::new(settings), status, ..app.clone() }
 }
 
 impl Pools {

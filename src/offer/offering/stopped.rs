@@ -124,7 +124,7 @@ impl Offering {
     /// Returns the applications that take requests, and that a balancer can reach without the tunnel.
     fn directly_served(&self) -> Vec<App> {
         let is_served = |LocalAppReport { app, state, .. }: &&LocalAppReport| {
-            matches!(state, AppState::Ready | AppState::Busy) && !app.is_internal() && !app.settings.is_local_only
+            matches!(state, AppState::Ready | AppState::Busy) && !app.is_internal() && !app.status.is_local_only
         };
         self.published.reports.get().iter().filter(is_served).map(|report| report.app.clone()).collect()
     }

@@ -63,7 +63,7 @@ fn route_stays_unless_each_of_its_nodes_has_deleted_it() {
 fn deleting_the_last_running_backend_is_an_outage_unless_the_stopped_one_was_drained() {
     for (is_drained, expected) in [(false, "shop"), (true, "nobody")] {
         let mut stopped = node(2, &[shop()]).is(MemberState::Left);
-        stopped.apps[0].0.settings_mut().stays_drained = is_drained;
+        stopped.apps[0].0.status.stays_drained = is_drained;
 
         let first = pools(&[node(1, &[shop()]), stopped.clone()]);
         let after = next(&first, &[deleting_shop(node(1, &[])), stopped]);
@@ -75,7 +75,7 @@ fn deleting_the_last_running_backend_is_an_outage_unless_the_stopped_one_was_dra
 #[test]
 fn deleting_the_last_serving_backend_starts_the_maintenance_of_a_drained_one() {
     let mut drained = shop();
-    drained.settings_mut().stays_drained = true;
+    drained.status.stays_drained = true;
     let drained = node(1, &[drained]).with(AppState::Draining);
 
     let first = pools(&[drained.clone(), node(2, &[shop()])]);

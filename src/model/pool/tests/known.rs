@@ -84,7 +84,7 @@ fn restart_keeps_the_start_of_a_maintenance() {
     let began = Instant::now();
     let inputs = PoolInputs::default();
     let mut drained = node(1, &[app("shop", &["shop.example"], "/")]);
-    drained.apps[0].0.settings_mut().stays_drained = true;
+    drained.apps[0].0.status.stays_drained = true;
     drained.apps[0].1 = AppState::Draining;
     let nodes = [drained];
     let text = next_at(&Pools::default(), &nodes, &inputs, began).known_routes((began, SystemTime::UNIX_EPOCH));
@@ -116,7 +116,7 @@ fn death_beside_a_drained_backend_stays_an_outage() {
     let inputs = PoolInputs::default();
     let shop = [app("shop", &["shop.example"], "/")];
     let mut drained = node(1, &shop).with(AppState::Draining);
-    drained.apps[0].0.settings_mut().stays_drained = true;
+    drained.apps[0].0.status.stays_drained = true;
 
     for end in [MemberState::Left, MemberState::Down] {
         let before = pools(&[drained.clone(), node(2, &shop)]);
@@ -138,7 +138,7 @@ fn outage_outlasts_a_reboot_of_the_drained_backend() {
 
     for shop in [[app("shop", &["shop.example"], "/")], [stream("shop", Protocol::Tcp, 2222)]] {
         let mut drained = node(1, &shop).with(AppState::Draining);
-        drained.apps[0].0.settings_mut().stays_drained = true;
+        drained.apps[0].0.status.stays_drained = true;
         let text = pools(&[drained.clone(), node(2, &shop)]).known_routes((now, SystemTime::UNIX_EPOCH));
 
         let mut pools = restart(&text, now, Duration::ZERO);
@@ -153,7 +153,7 @@ fn outage_outlasts_a_reboot_of_the_drained_backend() {
 
 fn drained(id: u8, apps: &[App]) -> Node {
     let mut drained = node(id, apps).with(AppState::Draining);
-    drained.apps[0].0.settings_mut().stays_drained = true;
+    drained.apps[0].0.status.stays_drained = true;
     drained
 }
 

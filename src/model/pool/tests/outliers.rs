@@ -78,7 +78,7 @@ fn split_takes_half_of_one_section_and_spares_backups_and_a_broken_reference() {
 #[test]
 fn route_in_maintenance_outlasts_its_node_until_that_is_removed() {
     let mut drained = nodes(1).remove(0).with(AppState::Draining);
-    drained.apps[0].0.settings_mut().stays_drained = true;
+    drained.apps[0].0.status.stays_drained = true;
     let mut pools = pools(&[drained]);
     let mut inputs = PoolInputs::default();
     let mut now = Instant::now();

@@ -11,7 +11,7 @@ fn web() -> App {
 }
 
 fn local(mut app: App) -> App {
-    app.settings_mut().is_local_only = true;
+    app.status.is_local_only = true;
     app
 }
 

@@ -192,7 +192,7 @@ fn scrimp_port_is_refused_only_at_its_bound_address() {
 fn tunnel_to_a_scrimp_port_on_loopback_is_refused() {
     for is_local_only in [false, true] {
         let mut web = app("web", &[], "/");
-        web.settings_mut().is_local_only = is_local_only;
+        web.status.is_local_only = is_local_only;
         let nodes = [balancer(0, "10.0.0.9"), node(1, &[web]).at("10.1.0.9")];
         let pools = next_with(&Pools::default(), &nodes, &with_own_socket("127.0.0.1"));
         assert_eq!(refused(&pools).len(), usize::from(is_local_only), "{:?}", refused(&pools));

@@ -149,11 +149,12 @@ fn candidate(number: u8, offer: Offer) -> Candidate {
         candidate.state = AppState::Starting;
     }
 
-    let settings = candidate.app.settings_mut();
-    settings.stays_drained = offer.is_drained;
-    settings.has_health_port = offer.passes_check.is_some();
-    settings.standby_term = offer.standby_term;
-    settings.primary_term = offer.primary_term;
-    settings.promotion = offer.promotion;
+    candidate.app.settings_mut().has_health_port = offer.passes_check.is_some();
+
+    let status = &mut candidate.app.status;
+    status.stays_drained = offer.is_drained;
+    status.standby_term = offer.standby_term;
+    status.primary_term = offer.primary_term;
+    status.promotion = offer.promotion;
     candidate
 }
