@@ -2,6 +2,7 @@
 
 mod files;
 mod health;
+mod help;
 mod rules;
 mod spec;
 
@@ -13,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use files::FilesConfig;
+pub(super) use help::keys_help;
 use rules::RuleReader;
 use scrimp_external_discovery::Engine;
 use scrimp_health::{Check, CheckOptions};
@@ -23,7 +25,7 @@ use scrimp_model::name::{
     AppName, DomainPattern, HTTP_PORT, PathPrefix, Port, ProgramName, SiteName, SmokePath, Weight,
 };
 use scrimp_model::tunnel::{INTERNAL_LISTEN, SOCKET_PORT};
-pub(super) use spec::{BOOLEAN_KEYS, INTEGER_KEYS, spec_table};
+pub(super) use spec::spec_table;
 
 use super::error::{ErrorCollector, SourcePosition};
 use super::section::Section;
@@ -339,14 +341,13 @@ fn read_settings<'n>(
         value::choice(node, &versions).map(Some)
     });
 
-    let compress = section.take_or("compress", false, value::boolean);
+    let booleans = read_booleans(section);
     let buffer_requests = section.take_or("buffer-requests", None, |node| value::boolean(node).map(Some));
     let limits = read_limits(section);
     let grace = section.take("drain-grace", |node| value::duration(node, Duration::ZERO..=Duration::from_hours(24)));
     let drain_grace_ms = grace.and_then(|grace| u32::try_from(grace.as_millis()).ok());
 
     let canonical = section.take("canonical", value::parse);
-    let strip_path = section.take_or("strip-path", false, value::boolean);
     let rewrites_location = section.take_or("rewrite-location", true, value::boolean);
     let denies_dotfiles =
         section.take_or("dotfiles", false, |node| value::choice(node, &[("allow", false), ("deny", true)]));
@@ -375,21 +376,33 @@ fn read_settings<'n>(
         policy: policy?,
         priority: priority.and_then(|number| number.try_into().ok()).unwrap_or_default(),
         proxy_protocol: proxy_protocol?,
-        compress: compress?,
         limits,
         buffer_requests: buffer_requests?,
         root,
         drain_grace_ms,
         canonical,
-        strip_path: strip_path?,
         keeps_location: !rewrites_location?,
         denies_dotfiles: denies_dotfiles?,
         auth_path,
         cache_ignore,
         rules,
         smoke_test,
-        ..AppSettings::default()
+        ..booleans?
     })
+}
+
+/// Reads the settings that are `false` unless their key is `true`. Returns `None` if one of them is invalid.
+fn read_booleans(section: &mut Section<'_>) -> Option<AppSettings> {
+    let mut settings = AppSettings::default();
+    let mut are_valid = true;
+
+    for (key, setting) in settings.booleans_mut() {
+        match section.take_or(key.name, false, value::boolean) {
+            Some(given) => *setting = given,
+            None => are_valid = false,
+        }
+    }
+    are_valid.then_some(settings)
 }
 
 fn read_limits(section: &mut Section<'_>) -> AppLimits {
@@ -654,4 +667,34 @@ fn route_clash(
         "{} is on one route{protocols} with {} ({position}): {route}: change {keys} of one of them",
         app.name, other.name
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use scrimp_model::site_keys::Scope;
+
+    use super::*;
+    use crate::tree;
+
+    /// Whether the reader asks to remove `key` from an application of this protocol, whatever its value.
+    fn is_refused(key: &str, protocol: Protocol) -> bool {
+        let text = format!("name = 'web'\nport = 8080\nprotocol = '{protocol}'\n{key} = -1");
+        let errors = ErrorCollector::default();
+        let table = tree::parse(&Path::new("app.toml").into(), &text, &errors).root_or_empty();
+        read(Section::new(table, &errors), &TextReader::default());
+
+        errors.into_sorted().iter().any(|error| error.message.ends_with(&format!(": remove {key}")))
+    }
+
+    #[test]
+    fn each_key_is_accepted_for_the_protocols_of_the_table() {
+        for key in Scope::App.keys().filter(|key| key.help.is_some()) {
+            for protocol in Protocol::ALL {
+                let is_declared = key.protocols.contains(&protocol);
+                assert_eq!(is_refused(key.name, protocol), !is_declared, "{} with {protocol}", key.name);
+            }
+        }
+    }
 }

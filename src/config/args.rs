@@ -122,6 +122,35 @@ And on each machine that runs the application:
 Exit status: 0 success, 1 error at run time, 2 wrong usage, 3 `scrimp status` shows a problem,
 78 wrong configuration.";
 
+/// Returns the text below the options of `scrimp backend --help`.
+fn backend_help() -> String {
+    format!("{SPEC_FORM}\n{}\n{BACKEND_EXAMPLES}", crate::app::keys_help())
+}
+
+const SPEC_FORM: &str = "\
+SPEC is NAME:PORT[/PROTOCOL][,key=value]...
+  PORT       where the application runs on this machine, or auto if scrimp
+             starts its program or serves its files
+  PROTOCOL   http (default), https (TLS to the backend), h2c (HTTP/2),
+             h2 (HTTP/2 with TLS), tcp, tls (TCP, TLS to the backend) or udp";
+
+const BACKEND_EXAMPLES: &str = "\
+Examples:
+  scrimp backend --seed s3://bucket/prefix --app web:8080
+  scrimp backend --app web:8080,domain=example.com,health=/up
+  scrimp backend --app db:5432/tcp --app dns:5353/udp,listen=53
+  scrimp backend --app shop:8080,max-body=25MB,rule=/login,rate=5/m
+  scrimp backend --app site:auto,domain=example.com,files=/srv/site
+  scrimp backend --app docker:
+      offers the containers on this machine that have a label, such as
+      scrimp.app=web:8080,domain=example.com
+  scrimp backend --app web:8080 -- ./server --port 8080
+      starts ./server and offers it while it accepts connections;
+      drains it before stopping it, and exits with its status
+  scrimp backend --restart on-failure --app web:auto -- ./server
+      chooses a free port, which ./server finds in the variable PORT
+      (with several such applications also PORT_WEB, PORT_API, ...)";
+
 /// The commands.
 #[derive(Debug, Clone, Subcommand)]
 pub enum Command {
@@ -164,111 +193,7 @@ one. On INT and TERM it finishes open requests and leaves the cluster. On HUP it
 configuration again.")]
     Lb(Balancer),
     /// Run a backend: offer applications to the balancers
-    #[command(after_help = "\
-SPEC is NAME:PORT[/PROTOCOL][,key=value]...
-  PORT       where the application runs on this machine, or auto if scrimp
-             starts its program or serves its files
-  PROTOCOL   http (default), https (TLS to the backend), h2c (HTTP/2),
-             h2 (HTTP/2 with TLS), tcp, tls (TCP, TLS to the backend) or udp
-  listen     port at which the balancers serve it
-             (default: 80; for tcp and udp the same as PORT)
-  internal   true: no port is opened; only backends with --use reach it
-  domain     host name of the requests, such as example.com or *.example.com;
-             repeatable (default: any host); a tcp application with a domain
-             gets only clients that begin with TLS
-  path       path of the requests, including all paths below it; repeatable
-             (default: /)
-  program    the program that serves it, if this machine runs several
-  strip-path true: the application gets /a.css for /static/a.css
-  rewrite-location
-             false: with strip-path, redirects do not get the prefix back
-  dotfiles   deny: 404 for names that begin with a dot (default: allow)
-  canonical  the one of its domains to which the others redirect
-  files      a directory of static files, which scrimp serves itself
-  fallback   with files: the file for unknown paths, such as /index.html
-  client     who may connect: an address, a network, private, members, any or
-             none; repeatable (default: any; for tcp, tls and udp without a
-             domain: private and members)
-  weight     share of the requests, 1 to 1000 (default: 100)
-  health     health check: a path for GET requests, or tcp to only connect
-             (default: tcp); for udp: dns to send a query, or none
-             (default: a program has the port)
-  health-port
-             another port for the health check
-  health-status
-             a status of a healthy application, such as 401 or 200-299;
-             repeatable (default: 200-399)
-  smoke-test a page that must work before a deploy, and after a
-             visitor's error; repeatable, or off (default: its first path)
-  address    where it listens (default: this node's address, 127.0.0.1 or ::1)
-  socket     its Unix socket, in place of PORT: web,socket=/run/web.sock
-  proxy-protocol
-             v1 or v2: sends the client's address to a tcp application
-  policy     how balancers choose: round-robin, random, least-connections,
-             two-choices, nearest, or for sticky sessions hash or cookie
-  priority   above 0: a backup, which gets requests only while no backend with
-             a smaller number can take them (default: 0)
-  drain-grace
-             how long a drain leaves WebSockets, other streams and idle
-             connections open (default: 3s)
-  compress   true: balancers compress text for clients that accept it
-  buffer-requests
-             false: balancers pass on request bodies as they arrive
-             (default: true)
-  connections
-             requests and connections that this backend has open at once
-             (default: no limit)
-  challenge  true: while all connections are in use, clients that keep a cookie
-             and their address go first (default: false)
-  connection-bandwidth
-             bytes per second for each connection of a client, such as 1MB
-             (default: no limit)
-  bandwidth  bytes per second for all clients together (default: no limit)
-  backend    only with `scrimp lb`: a backend that runs no scrimp; repeatable
-  cache      how long balancers reuse a page for anonymous visitors, such as 10s
-             (default: off)
-  cache-ignore
-             a cookie, request header or query parameter that changes no page,
-             such as _ga* or ?fbclid; repeatable
-  max-body   largest request body, such as 25MB (default: off)
-  response-timeout
-             how long balancers wait for a response, such as 2m
-  header     NAME:VALUE sets a response header, NAME: removes it, and
-             +NAME:VALUE adds a value; repeatable
-  request-header
-             NAME:VALUE sets a request header, NAME: removes it; repeatable
-  rate       rate limit for each client at each balancer: 20/s, 5/m or 100/h
-             (default: off)
-  burst      requests that a client may send at once (default: as in rate)
-  users      file with lines from `scrimp password`: asks for a password
-             (default: off)
-  auth       domain of a login server, which admits each request (default: off)
-  auth-path  makes this a login server, which handles checks at that path
-  rule       begins a rule for a path; repeatable; the keys after it apply to
-             that path: client, users, auth, rate, burst, max-body, header,
-             request-header, response-timeout, challenge, cache, and these:
-  exact      only in a rule; true: not for the paths below
-  extension  only in a rule: for files like css; repeatable
-  method     only in a rule: for a method like OPTIONS; repeatable
-  respond    only in a rule: responds with this status, such as 404
-  redirect   only in a rule: a URL or a path; with /* at its end, the paths
-             below the rule's are redirected too
-
-Examples:
-  scrimp backend --seed s3://bucket/prefix --app web:8080
-  scrimp backend --app web:8080,domain=example.com,health=/up
-  scrimp backend --app db:5432/tcp --app dns:5353/udp,listen=53
-  scrimp backend --app shop:8080,max-body=25MB,rule=/login,rate=5/m
-  scrimp backend --app site:auto,domain=example.com,files=/srv/site
-  scrimp backend --app docker:
-      offers the containers on this machine that have a label, such as
-      scrimp.app=web:8080,domain=example.com
-  scrimp backend --app web:8080 -- ./server --port 8080
-      starts ./server and offers it while it accepts connections;
-      drains it before stopping it, and exits with its status
-  scrimp backend --restart on-failure --app web:auto -- ./server
-      chooses a free port, which ./server finds in the variable PORT
-      (with several such applications also PORT_WEB, PORT_API, ...)")]
+    #[command(after_help = backend_help())]
     Backend(Backend),
     /// Check the configuration and list all errors
     #[command(after_help = "\

@@ -10,6 +10,7 @@ use scrimp_model::member::Role;
 use scrimp_model::name::{ClusterName, NodeName, SiteName};
 use scrimp_model::redact;
 use scrimp_model::shared_settings::SharedSetting;
+use scrimp_model::site_keys::{KEYS, Kind};
 
 use super::error::{ConfigErrors, ErrorCollector, SourcePosition};
 use super::section::Section;
@@ -218,8 +219,8 @@ fn value(key: &str, node: &Node) -> String {
             };
             format!("{{ {} }}", entries.iter().map(pair).collect::<Vec<_>>().join(", "))
         }
-        Value::Word(word) if app::BOOLEAN_KEYS.contains(&key) => word.clone(),
-        Value::Word(word) if app::INTEGER_KEYS.contains(&key) => {
+        Value::Word(word) if kinds(key).any(|kind| matches!(kind, Kind::Boolean)) => word.clone(),
+        Value::Word(word) if kinds(key).any(Kind::is_integer) => {
             word.parse::<u32>().map_or_else(|_| quote(word), |number| number.to_string())
         }
         // Make the path absolute. In a flag it is relative to the current directory, but in a file it would be relative
@@ -230,6 +231,11 @@ fn value(key: &str, node: &Node) -> String {
         Value::Word(word) => quote(word),
         _ => String::new(),
     }
+}
+
+/// Returns the type of each key with this name. Several tables can have one, as with `port`.
+fn kinds(name: &str) -> impl Iterator<Item = &'static Kind> {
+    KEYS.iter().filter(move |key| key.name == name).map(|key| &key.kind)
 }
 
 /// Quotes a string for TOML. The string must have no control characters: only then does JSON's quoting, which this

@@ -14,11 +14,11 @@
 //!    [`Balancer::new`] and [`Balancer::pick`]. State that must survive a change of the pool also needs
 //!    [`Balancer::next`]. Count large tables in `src/model/pool/budget.rs`.
 //! 3. **Configuration reader.** Add it to the list in `policy` in `src/config/app.rs`, which the compiler does not
-//!    check, and to the help in `src/config/args.rs`.
+//!    check. In `src/model/site_keys/table.rs`, add it to `POLICY` and to the help of `policy`.
 //! 4. **Generate mode.** The templates are frozen, so map it to a policy that they know, in `pool_model` in
 //!    `src/generate/pools.rs`. The compiler does not check this either.
-//! 5. **JSON Schemas.** Add it to both lists of policies in `deploy/schema/main.json`, and to the one in
-//!    `deploy/schema/site.json`.
+//! 5. **JSON Schemas.** Add it to `lb.policy` in `deploy/schema/main.json`, and regenerate the rest as
+//!    `src/model/app/settings.rs` describes.
 //! 6. **Manual.** Add it to `deploy/docs/settings.md`, and describe it in `deploy/docs/routing.md`. Say in
 //!    `deploy/docs/nginx.md` and `deploy/docs/haproxy.md` what generate mode uses instead.
 //! 7. **Tests.** Add it to `ALL` and `shares_follow_weights` in this file, and to the benchmark in

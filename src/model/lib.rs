@@ -1,6 +1,7 @@
 //! The types that all crates share, and the decisions about them: applications, members, pools and load balancing.
 //!
 //! - [`app`]: an application and its settings, and the offer in which a node announces its applications.
+//! - [`site_keys`]: the table of the keys of a site's file.
 //! - [`member`]: the members of the cluster (the roster).
 //! - [`pool`]: turns the roster into routes and backend pools, and finds the pool for a request.
 //! - [`backend`]: one backend, with its health, load counters, retry budget and bandwidth limits.
@@ -64,6 +65,7 @@ pub mod redact;
 pub mod rollout;
 pub mod share;
 pub mod shared_settings;
+pub mod site_keys;
 pub mod smoke;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

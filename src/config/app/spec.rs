@@ -2,75 +2,11 @@
 //! configuration file.
 
 use scrimp_model::redact;
+use scrimp_model::site_keys::{Key, Scope};
 
 use crate::error::{ErrorCollector, SourcePosition};
 use crate::section::unknown;
 use crate::tree::{Entry, Node, Value, quote};
-
-/// The settings that only an application can have, and not its rules. In the value of `--app` they come before the
-/// first `rule=`.
-const APP_KEYS: [&str; 30] = [
-    "listen",
-    "internal",
-    "program",
-    "domain",
-    "canonical",
-    "backend",
-    "path",
-    "strip-path",
-    "rewrite-location",
-    "dotfiles",
-    "auth-path",
-    "cache-ignore",
-    "files",
-    "fallback",
-    "weight",
-    "policy",
-    "priority",
-    "health",
-    "health-port",
-    "health-status",
-    "smoke-test",
-    "address",
-    "socket",
-    "drain-grace",
-    "proxy-protocol",
-    "compress",
-    "buffer-requests",
-    "connections",
-    "connection-bandwidth",
-    "bandwidth",
-];
-
-/// The settings that a per-path rule can have in the value of `--app`. Those before `"rule"` in this list are also
-/// valid for the application as a whole.
-const RULE_KEYS: [&str; 17] = [
-    "client",
-    "users",
-    "auth",
-    "rate",
-    "burst",
-    "challenge",
-    "cache",
-    "max-body",
-    "response-timeout",
-    "header",
-    "request-header",
-    "rule",
-    "exact",
-    "extension",
-    "method",
-    "redirect",
-    "respond",
-];
-
-/// The settings whose value is `true` or `false`. In a configuration file, these values have no quotes.
-pub(crate) const BOOLEAN_KEYS: [&str; 7] =
-    ["internal", "strip-path", "rewrite-location", "compress", "buffer-requests", "challenge", "exact"];
-
-/// The keys whose value can be a number, by their names in a file. A file has numbers without quotes.
-pub(crate) const INTEGER_KEYS: [&str; 8] =
-    ["port", "listen", "weight", "priority", "connections", "burst", "status", "respond"];
 
 /// Converts `NAME:PORT[/PROTOCOL][,key=value]...` to a table. With the key `socket`, `:PORT` is left out. Records an
 /// error for each part that does not have this form. Returns `None` if the first part, `NAME:PORT`, is malformed.
@@ -150,22 +86,26 @@ struct Spec {
 impl Spec {
     /// Adds one `key=value` of `--app` to the most recent rule, or to the application if no rule has begun yet. The key
     /// `rule` begins a new rule.
-    fn add(&mut self, key: &str, value: &str) -> Result<(), String> {
+    fn add(&mut self, name: &str, value: &str) -> Result<(), String> {
         // Accept `clients` too, because that is the key's name in files and in the log.
-        let key = if key == "clients" { "client" } else { key };
+        let name = if name == "clients" { "client" } else { name };
+        let Some(key) = Key::of_app_flag().find(|key| key.flag_name == name) else {
+            let names: Vec<_> = Key::of_app_flag().map(|key| key.flag_name).collect();
+            return Err(unknown(name, &names));
+        };
 
-        if key == "rule" {
+        if name == "rule" {
             let position = self.app.position.key("rule").element(self.rules.len() + 1);
             let path = entry("path", Node::word(position.clone(), value));
             self.rules.push(Table { entries: vec![path], ..Table::new(position) });
             return Ok(());
         }
 
-        match (self.rules.last_mut(), APP_KEYS.contains(&key)) {
-            (_, false) if !RULE_KEYS.contains(&key) => Err(unknown(key, &[&APP_KEYS[..], &RULE_KEYS[..]].concat())),
-            (Some(_), true) => Err(format!("a rule cannot have {key}: write it before the first rule=")),
-            (Some(rule), false) => rule.add(key, value),
-            (None, _) => self.app.add(key, value),
+        let is_for_rules = matches!(key.scope, Scope::AppAndRule | Scope::Rule);
+        match self.rules.last_mut() {
+            Some(rule) if is_for_rules => rule.add(key, value),
+            Some(_) => Err(format!("a rule cannot have {name}: write it before the first rule=")),
+            None => self.app.add(key, value),
         }
     }
 }
@@ -185,28 +125,21 @@ impl Table {
     }
 
     /// Adds one `key=value` under the key that a file would use. Fails if a key with a single value is repeated.
-    fn add(&mut self, key: &str, value: &str) -> Result<(), String> {
-        let node = Node::word(self.position.key(key), value);
-        let is_new = match key {
-            "domain" | "backend" | "client" | "extension" | "method" => {
-                append(&mut self.entries, &format!("{key}s"), node);
-                true
-            }
-            "path" | "smoke-test" | "cache-ignore" => {
-                append(&mut self.entries, key, node);
-                true
-            }
-            "health-status" => {
-                append(&mut self.health, "status", node);
-                true
-            }
-            "health" => insert(&mut self.health, "path", node),
-            "health-port" => insert(&mut self.health, "port", node),
-            "header" | "request-header" => return self.add_header(key, value),
-            _ => insert(&mut self.entries, key, node),
+    fn add(&mut self, key: &Key, value: &str) -> Result<(), String> {
+        let (entries, name) = match (key.scope, key.name) {
+            (_, "headers" | "request-headers") => return self.add_header(key.flag_name, value),
+            (_, "health") => (&mut self.health, "path"),
+            (Scope::Health, name) => (&mut self.health, name),
+            (_, name) => (&mut self.entries, name),
         };
 
-        if is_new { Ok(()) } else { Err(format!("{key} is given twice")) }
+        let node = Node::word(self.position.key(key.flag_name), value);
+        if key.kind.is_list() {
+            append(entries, name, node);
+        } else if !insert(entries, name, node) {
+            return Err(format!("{} is given twice", key.flag_name));
+        }
+        Ok(())
     }
 
     fn add_header(&mut self, key: &str, header: &str) -> Result<(), String> {
@@ -279,7 +212,7 @@ mod tests {
             "php,socket=/run/php.sock",
         ];
 
-        for key in APP_KEYS.iter().chain(&RULE_KEYS) {
+        for key in Key::of_app_flag().map(|key| key.flag_name) {
             assert!(specs.concat().contains(&format!(",{key}=")), "add {key} to this test");
         }
 

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{App, AppSettings, AppStatus, Protocol, Rule};
 use crate::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
+use crate::site_keys::{Key, Scope, app_key};
 use crate::wire::{self, Variant};
 
 /// The tag of the field that holds an application's second and later paths. The first is in [`EncodedApp::path`].
@@ -26,9 +27,6 @@ const MORE_PATHS: u16 = 20;
 
 /// The tag of the placeholder field that a receiver records for a protocol that it does not know.
 const UNKNOWN_PROTOCOL: u16 = 0;
-
-/// The protocols that can have HTTP settings.
-pub(super) const HTTP: &[Protocol] = &[Protocol::Http, Protocol::Https, Protocol::H2c, Protocol::H2];
 
 /// One setting as gossip carries it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -70,41 +68,35 @@ pub(super) struct Field<'a> {
 
 impl<'a> Field<'a> {
     /// Describes a setting that a balancer may ignore if it does not understand it.
-    pub(super) fn optional<T>(tag: u16, name: &'static str, value: &'a mut T, protocols: &'static [Protocol]) -> Self
+    pub(super) fn optional<T>(tag: u16, key: &Key, value: &'a mut T) -> Self
     where
         T: Default + PartialEq + Serialize + DeserializeOwned,
     {
-        let is_on = *value != T::default();
-        let value = Box::new(value);
-        Self { tag, name, is_required: false, is_on, is_for_templates: true, is_only_in_rules: false, protocols, value }
+        let field = Self::without_key(tag, key.name, value, key.protocols);
+        Self { is_for_templates: true, is_only_in_rules: key.scope == Scope::Rule, ..field }
     }
 
     /// Describes a setting without which a balancer must not serve the application.
-    pub(super) fn required<T>(tag: u16, name: &'static str, value: &'a mut T, protocols: &'static [Protocol]) -> Self
+    pub(super) fn required<T>(tag: u16, key: &Key, value: &'a mut T) -> Self
     where
         T: Default + PartialEq + Serialize + DeserializeOwned,
     {
-        Self { is_required: true, ..Self::optional(tag, name, value, protocols) }
+        Self::optional(tag, key, value).mark_required()
     }
 
     /// Describes the setting that holds an application's path rules. A balancer must understand it to serve the
     /// application. Each rule is encoded as tagged fields of its own.
-    pub(super) fn rules(
-        tag: u16,
-        name: &'static str,
-        rules: &'a mut Vec<Rule>,
-        protocols: &'static [Protocol],
-    ) -> Self {
+    pub(super) fn rules(tag: u16, key: &Key, rules: &'a mut Vec<Rule>) -> Self {
         // `is_for_templates` is false, because whether the nginx or HAProxy template supports path rules is checked for
         // each setting inside a rule, and not for the list as a whole.
         Self {
             tag,
-            name,
+            name: key.name,
             is_required: true,
             is_on: !rules.is_empty(),
             is_for_templates: false,
             is_only_in_rules: false,
-            protocols,
+            protocols: key.protocols,
             value: Box::new(RuleList(rules)),
         }
     }
@@ -137,11 +129,6 @@ impl<'a> Field<'a> {
     /// requires no action from a balancer.
     pub(super) fn off_if(self, is_off: bool) -> Self {
         Self { is_on: self.is_on && !is_off, ..self }
-    }
-
-    /// Marks a setting as allowed only inside a path rule, and not for the application as a whole.
-    pub(super) fn only_in_rules(self) -> Self {
-        Self { is_only_in_rules: true, ..self }
     }
 
     /// Marks a setting that needs no support from templates, so that generate mode never reports it as missing.
@@ -340,7 +327,7 @@ fn all_fields<'a>(
 ) -> Vec<Field<'a>> {
     let mut fields = settings.fields();
     fields.extend(status.fields());
-    fields.push(Field::optional(MORE_PATHS, "path", more_paths, HTTP));
+    fields.push(Field::optional(MORE_PATHS, app_key!("path"), more_paths));
     fields
 }
 

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use super::encoding::{Field, HTTP};
+use super::encoding::Field;
 use super::{AppSettings, AppStatus, FixedHeader, Rule};
+use crate::site_keys::HTTP;
 
 /// The name of a setting of an application or of one of its rules, such as `max-body`. Whatever serves the clients has
 /// to implement it: scrimp's proxy, nginx or HAProxy.

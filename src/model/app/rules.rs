@@ -51,9 +51,10 @@ use serde::{Deserialize, Serialize};
 pub use table::{BackendValues, Found, LoginServer, PathValues, RateLimit, RuleRedirect, RuleTable};
 pub use users::{PasswordHash, User, UserName, Users};
 
-use super::encoding::{Field, HTTP, RawField};
-use super::{AppSettings, Clients, Protocol};
+use super::encoding::{Field, RawField};
+use super::{AppSettings, Clients};
 use crate::name::{Hostname, PathPrefix};
+use crate::site_keys::app_key;
 
 /// The value of a key that can also be `"off"`. In a rule, `Off` overrides the value of the application.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -229,22 +230,22 @@ impl Rule {
         let has_no_cache = *cache_ms == Some(Switch::Off);
 
         vec![
-            Field::required(8, "clients", clients, &Protocol::ALL).off_if(is_open),
-            Field::optional(13, "max-body", max_body, HTTP).off_if(has_no_limit),
-            Field::optional(14, "response-timeout", response_timeout_ms, HTTP),
-            Field::optional(15, "headers", headers, HTTP),
-            Field::optional(16, "rate", rate, HTTP).off_if(has_no_rate),
-            Field::optional(17, "burst", burst, HTTP),
-            Field::required(18, "users", users, HTTP).off_if(has_no_users),
-            Field::optional(19, "redirect", redirect, HTTP).only_in_rules(),
-            Field::required(29, "exact", exact, HTTP).only_in_rules(),
-            Field::required(30, "extensions", extensions, HTTP).only_in_rules(),
-            Field::required(31, "methods", methods, HTTP).only_in_rules(),
-            Field::required(32, "respond", respond, HTTP).only_in_rules(),
-            Field::required(33, "request-headers", request_headers, HTTP),
-            Field::required(34, "auth", auth, HTTP).off_if(has_no_auth),
-            Field::optional(38, "challenge", challenge, HTTP).off_if(has_no_challenge),
-            Field::optional(43, "cache", cache_ms, HTTP).off_if(has_no_cache),
+            Field::required(8, app_key!("clients"), clients).off_if(is_open),
+            Field::optional(13, app_key!("max-body"), max_body).off_if(has_no_limit),
+            Field::optional(14, app_key!("response-timeout"), response_timeout_ms),
+            Field::optional(15, app_key!("headers"), headers),
+            Field::optional(16, app_key!("rate"), rate).off_if(has_no_rate),
+            Field::optional(17, app_key!("burst"), burst),
+            Field::required(18, app_key!("users"), users).off_if(has_no_users),
+            Field::optional(19, app_key!("redirect"), redirect),
+            Field::required(29, app_key!("exact"), exact),
+            Field::required(30, app_key!("extensions"), extensions),
+            Field::required(31, app_key!("methods"), methods),
+            Field::required(32, app_key!("respond"), respond),
+            Field::required(33, app_key!("request-headers"), request_headers),
+            Field::required(34, app_key!("auth"), auth).off_if(has_no_auth),
+            Field::optional(38, app_key!("challenge"), challenge).off_if(has_no_challenge),
+            Field::optional(43, app_key!("cache"), cache_ms).off_if(has_no_cache),
         ]
     }
 }

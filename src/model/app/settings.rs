@@ -1,40 +1,44 @@
 //! The settings of an application: how balancers treat its traffic.
 //!
-//! The configuration is parsed into one [`AppSettings`]. The offer and the pools carry that value as a whole.
+//! The configuration is parsed into one [`AppSettings`]. The offer and the pools carry that value as a whole. State
+//! that a node sets at runtime belongs in [`AppStatus`](super::AppStatus).
 //!
 //! # Adding a setting
 //!
-//! Paths are relative to the repository. To see an example of each step, grep for `strip.path`, or for `max.body` if
-//! rules can have the key.
+//! Paths are relative to the repository. A boolean of an application that is `false` by default takes four files. To
+//! see an example, grep for `compress`.
 //!
-//! 1. **Field.** Add it to [`AppSettings`], or to [`Rule`] in `src/model/app/rules.rs` if it can differ by path. Its
-//!    default must mean "not set", and should be left out of JSON with `skip_serializing_if`. Show it to users in
-//!    `src/admin/view/settings.rs`.
-//! 2. **Gossip.** The compiler now demands an entry in that type's `fields`: an unused tag, the key, the protocols, and
-//!    whether it is required. The tags of `Rule::fields` must ascend. Generate mode needs nothing more: the templates
-//!    are frozen, so `scrimp status` reports the key as not applied, and a required key closes its application.
-//! 3. **Merging.** Decide which value wins while backends disagree: in [`AppSettings::of_pool`], or for a rule in
-//!    `src/model/app/rules/table.rs`. If the `RuleTable` holds a field of `AppSettings`, also add it to
-//!    [`AppSettings::needs_rule_table`].
-//! 4. **Checks.** In `src/model/app/rules/check.rs`, check how it fits other keys, and add a key of rules to
-//!    `contested_key`. Count a value of variable size in `src/model/pool/budget.rs`. Add a key that guards access to
-//!    [`Rule::protects`] and `AppSettings::protections`, both in `src/model/app/rules.rs`.
-//! 5. **Configuration reader.** Parse it in `src/config/app.rs`, or for a rule in `src/config/app/rules.rs`. A key that
-//!    is only for HTTP is rejected for other protocols automatically; any other restriction needs an entry in
-//!    `unsupported_keys` in `src/config/app.rs`. For `--app`, add it to `APP_KEYS` or `RULE_KEYS` in
-//!    `src/config/app/spec.rs`. There, a boolean also goes into `BOOLEAN_KEYS`, a number into `INTEGER_KEYS`, and a
-//!    list into `Table::add`.
-//! 6. **Help.** Describe it in `src/config/args.rs`, and update the snapshot
-//!    `tests/e2e/cli/snapshots/e2e__cli__commands__help_backend.snap`.
-//! 7. **JSON Schemas.** Add it to both `deploy/schema/main.json` and `deploy/schema/site.json`.
-//!    `tests/parts/docs/schema.rs` compares them with the reader.
-//! 8. **Proxy.** Apply it: `src/proxy/rules.rs` says where. If it can reject, redirect or change a request, also show
-//!    it in `scrimp explain`, in `src/admin/explain/rules.rs`.
-//! 9. **Manual.** Add it to `deploy/docs/settings.md`, which `tests/parts/docs/reference.rs` checks. Mention in
-//!    `deploy/docs/nginx.md` and `deploy/docs/haproxy.md` that generate mode does not apply it. `deploy/docs/sites.md`
-//!    lists how the keys of websites merge.
-//! 10. **Tests.** Unless the field is `not_for_templates`, add a sample to `tests/parts/generate/keys.rs`. Leave
-//!     `tests/fixtures/formats` as it is. Its name is added to the fixtures before the next release.
+//! 1. **Key.** Declare it in `src/model/site_keys/table.rs`. `--app`, its help and the JSON Schemas derive from that.
+//!    A key that is only for HTTP is rejected for other protocols.
+//! 2. **Field.** Add it to [`AppSettings`] in this file. Its default must mean "not set", and should be left out of
+//!    JSON with `skip_serializing_if`. The compiler then demands an unused tag in `fields`, and in
+//!    [`AppSettings::of_pool`] the value that wins while backends disagree. List it in [`AppSettings::booleans_mut`],
+//!    so that the configuration's reader takes it.
+//! 3. **Admin API.** Show it in `src/admin/view/settings.rs`.
+//! 4. **Proxy.** Apply it: `src/proxy/rules.rs` says where. Generate mode needs nothing: the templates are frozen, so
+//!    `scrimp status` reports the key as not applied, and a required key closes its application.
+//!
+//! Other keys can need more. To see an example, grep for `max.body`.
+//!
+//! | if the key | then |
+//! |---|---|
+//! | has another type or default | Parse it in `src/config/app.rs`. Count a value of variable size in `src/model/pool/budget.rs`. |
+//! | is for other protocols than all or HTTP | Give the reason in `unsupported_keys` in `src/config/app.rs`. |
+//! | can differ by path | Put its field into [`Rule`], whose tags must ascend. Parse it in `src/config/app/rules.rs`, merge it in `src/model/app/rules/table.rs`, and add it to `contested_key` in `src/model/app/rules/check.rs`. |
+//! | is a field of `AppSettings` that needs the `RuleTable` | Add it to [`AppSettings::needs_rule_table`]. |
+//! | must fit other keys | Check that in `src/model/app/rules/check.rs`. |
+//! | guards access | Add it to [`Rule::protects`] and `AppSettings::protections`. |
+//! | can reject, redirect or change a request | Make sure that `scrimp explain` and the smoke test follow it. |
+//!
+//! Finish with the generated files, the manual and the tests:
+//!
+//! - Run `SCRIMP_TEST_WRITE_SCHEMAS=1 cargo test --test parts schemas_are_generated`, and update the snapshot
+//!   `tests/e2e/cli/snapshots/e2e__cli__commands__help_backend.snap`.
+//! - Add the key to `deploy/docs/settings.md`. Mention in `deploy/docs/nginx.md` and `deploy/docs/haproxy.md` that
+//!   generate mode does not apply it. `deploy/docs/sites.md` lists how the keys of websites merge.
+//! - Tests ask for a sample in `src/config/app/spec.rs`, `tests/parts/generate/keys.rs` and
+//!   `tests/e2e/deploy/campaign/changes.rs`. Leave `tests/fixtures` as it is: the key's name is added there before the
+//!   next release.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,9 +46,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::encoding::{Field, HTTP, RawField};
+use super::encoding::{Field, RawField};
 use super::{AppLimits, Clients, IgnoredName, PolicyName, Protocol, ProxyProtocol, Rule};
 use crate::name::{Hostname, PathPrefix, Release, SmokePath};
+use crate::site_keys::{HTTP, Key, app_key};
 
 /// Default of `drain-grace`. It must stay below the 5 s that a stopping balancer gives its last clients, so that their
 /// streams are closed gracefully first.
@@ -131,15 +136,12 @@ pub struct AppSettings {
 }
 
 impl AppSettings {
-    /// Lists each setting with its tag in gossip, its key, and the protocols that can have it.
+    /// Lists each setting with its tag in gossip and its key.
     ///
     /// Never reuse a tag or change the type of its value. Make a field required if serving the application without it
     /// does harm, as with a password or a header that the backend expects. An older balancer then rejects the
     /// application, and so does a template that does not apply the key.
     pub(super) fn fields(&mut self) -> Vec<Field<'_>> {
-        use Protocol::{H2, H2c, Http, Https, Tcp, Tls};
-        const STREAMS: &[Protocol] = &[Http, Https, H2c, H2, Tcp, Tls];
-
         let Self {
             policy,
             priority,
@@ -167,42 +169,47 @@ impl AppSettings {
         let AppLimits { connections, connection_bandwidth, bandwidth } = limits;
 
         let mut fields = vec![
-            Field::optional(1, "policy", policy, &Protocol::ALL),
-            Field::required(2, "proxy-protocol", proxy_protocol, &[Tcp]),
-            Field::optional(3, "compress", compress, HTTP),
-            Field::optional(4, "connections", connections, STREAMS),
-            Field::optional(5, "connection-bandwidth", connection_bandwidth, STREAMS),
-            Field::optional(6, "bandwidth", bandwidth, STREAMS),
-            Field::optional(7, "buffer-requests", buffer_requests, HTTP),
-            Field::optional(12, "drain-grace", drain_grace_ms, &Protocol::ALL),
+            Field::optional(1, app_key!("policy"), policy),
+            Field::required(2, app_key!("proxy-protocol"), proxy_protocol),
+            Field::optional(3, app_key!("compress"), compress),
+            Field::optional(4, app_key!("connections"), connections),
+            Field::optional(5, app_key!("connection-bandwidth"), connection_bandwidth),
+            Field::optional(6, app_key!("bandwidth"), bandwidth),
+            Field::optional(7, app_key!("buffer-requests"), buffer_requests),
+            Field::optional(12, app_key!("drain-grace"), drain_grace_ms),
             // The tags that are skipped in this list are in use elsewhere: 8, 13 to 19, 29 to 34, 38 and 43 by
             // `Rule::fields`, 10, 28, 40, 42 and 45 to 47 by `AppStatus::fields`, and 20 by `MORE_PATHS`.
-            Field::optional(21, "canonical", canonical, HTTP),
-            Field::required(22, "strip-path", strip_path, HTTP),
-            Field::rules(23, "rule", rules, HTTP),
+            Field::optional(21, app_key!("canonical"), canonical),
+            Field::required(22, app_key!("strip-path"), strip_path),
+            Field::rules(23, app_key!("rule"), rules),
             // The nginx and HAProxy templates need no support for `files`: the backend serves the files itself. These
             // proxies only lack the retry at another backend after a 404.
-            Field::optional(24, "files", serves_files, HTTP).not_for_templates(),
+            Field::optional(24, app_key!("files"), serves_files).not_for_templates(),
             // The nginx and HAProxy templates need no support for `smoke-test`: the backend tests a new program itself.
-            Field::optional(25, "smoke-test", smoke_test, HTTP).not_for_templates(),
-            Field::optional(26, "first-domain", first_domain, HTTP).not_for_templates(),
-            Field::optional(27, "release", release, &Protocol::ALL).not_for_templates(),
-            Field::required(35, "dotfiles", denies_dotfiles, HTTP),
-            Field::required(36, "rewrite-location", keeps_location, HTTP),
+            Field::optional(25, app_key!("smoke-test"), smoke_test).not_for_templates(),
+            Field::without_key(26, "first-domain", first_domain, HTTP),
+            Field::without_key(27, "release", release, &Protocol::ALL),
+            Field::required(35, app_key!("dotfiles"), denies_dotfiles),
+            Field::required(36, app_key!("rewrite-location"), keeps_location),
             // The nginx and HAProxy templates need no support for `auth-path`: they serve a login server like any other
             // application.
-            Field::optional(37, "auth-path", auth_path, HTTP).not_for_templates(),
+            Field::optional(37, app_key!("auth-path"), auth_path).not_for_templates(),
             // The nginx and HAProxy templates need no support for `priority`: scrimp applies it first, and gives them
             // only the serving backends and the next backups.
-            Field::optional(39, "priority", priority, &Protocol::ALL).not_for_templates(),
-            Field::optional(41, "health-port", has_health_port, &[Tcp]).not_for_templates(),
+            Field::optional(39, app_key!("priority"), priority).not_for_templates(),
+            Field::without_key(41, "health-port", has_health_port, &[Protocol::Tcp]),
             // The nginx and HAProxy templates need no support for `cache-ignore`: it has no effect without `cache`,
             // which is already reported if a template does not apply it.
-            Field::optional(44, "cache-ignore", cache_ignore, HTTP).not_for_templates(),
+            Field::optional(44, app_key!("cache-ignore"), cache_ignore).not_for_templates(),
         ];
 
         fields.extend(root.fields().into_iter().filter(|field| !field.is_only_in_rules));
         fields
+    }
+
+    /// Lists the settings that are `false` unless their key is `true`. The reader of the configuration fills them.
+    pub fn booleans_mut(&mut self) -> Vec<(&'static Key, &mut bool)> {
+        vec![(app_key!("compress"), &mut self.compress), (app_key!("strip-path"), &mut self.strip_path)]
     }
 
     /// Decides which settings hold for a pool while its backends disagree, as during a deployment. The order of the

@@ -1,5 +1,7 @@
 //! Compares the JSON Schemas in `deploy/schema` with the parser. Both get the same values for each key, and must agree.
 
+mod generate;
+
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
 
@@ -217,7 +219,7 @@ fn schemas_have_the_keys_and_values_of_the_parser() {
 #[test]
 fn schemas_have_the_same_definitions() {
     let [main, site] = ["main", "site"].map(Schema::read);
-    assert!(main.root["definitions"] == site.root["definitions"], "copy `definitions` from main.json to site.json");
+    assert!(main.root["definitions"] == site.root["definitions"], "regenerate both schemas");
 }
 
 /// Validates a file as an editor does, by its line `#:schema`. Returns the errors, or `None` if it is valid.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::app::App;
+use crate::app::{App, Protocol};
 use crate::name::Port;
 use crate::path::RequestPath;
 use crate::testing::{Growth, check_format};
