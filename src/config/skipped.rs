@@ -43,9 +43,10 @@ pub struct Skipped {
     pub files: BTreeMap<PathBuf, Vec<ConfigError>>,
     /// The applications that the node ran before, and lacks now. Empty if no file is skipped.
     pub apps: Vec<SavedApp>,
-    /// The `[[use]]` ports that the node had open before. Empty if no file is skipped.
+    /// The `[[use]]` entries of the node's last run. Their ports stay open while a file is skipped: see [`hold_uses`].
+    /// Empty if no file is skipped.
     uses: Vec<Use>,
-    /// The digests of the texts with which the sites ran before. Empty if no file is skipped.
+    /// The digest of each site's file, as it was in the node's last run. Empty if no file is skipped.
     digests: BTreeMap<SiteName, String>,
 }
 
@@ -204,8 +205,10 @@ fn reject_changes(config: &Config, saved: &Saved, config_errors: &ErrorCollector
     }
 }
 
-/// Returns the sites that stay skipped after a node has read the file of `site` again, which gave the configuration
-/// `new`. Records an error if `new` takes a name or a route from them.
+/// Returns the sites that are still skipped after a deploy or a reload of one file. That file belongs to `site`, which
+/// is no longer skipped, or is the main file for `None`. `new` is the configuration after the change.
+///
+/// Records an error if an application of `new` has a name or a route of a site that is still skipped.
 pub(super) fn remaining(old: &Skipped, site: Option<&SiteName>, new: &Config, errors: &ErrorCollector) -> Skipped {
     let mut skipped = old.clone();
     if let Some(site) = site {
@@ -283,7 +286,8 @@ impl Config {
         // A balancer opens no `[[use]]` ports.
         let uses = if self.role == Some(Role::Backend) { self.uses.clone() } else { Vec::new() };
 
-        // Keep the digests of the skipped sites, so that a start accepts their former texts again.
+        // Keep the saved digest of each skipped site. If the user restores its file, the next start then finds it
+        // unchanged, and runs it even while another file is broken.
         let mut digests = self.skipped.digests.clone();
         digests.extend(self.site_digests());
 
