@@ -126,9 +126,13 @@ fn files_beside_an_application_are_listed() {
         ("location / { try_files $uri $uri/ @app; }", "f:2: try_files $uri $uri/ @app"),
         ("location /x/ { proxy_pass http://10.0.0.5; }\nroot /srv;", "f:1: server"),
     ] {
-        let (config, notes) = translated(&format!("server {{ server_name a.b; {app}\n{files} }}"));
+        let text = format!("server {{ server_name a.b; {app}\n{files} }}");
+        let (config, notes) = translated(&text);
         assert!(config.contains(APP) && notes.contains(position), "{files}\n{config}\n{notes}");
-        assert!(notes.contains(" files") && !notes.contains("no location"), "{files}\n{notes}");
+        assert!(notes.contains(" files"), "{files}\n{notes}");
+
+        let summary = plan(&text).notes.summary();
+        assert!(summary.contains("a.b, port 80: works"), "{files}\n{summary}");
     }
 }
 
