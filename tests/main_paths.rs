@@ -117,13 +117,8 @@ fn check_names_a_wrong_key_and_help_lists_the_commands() {
 }
 
 #[test]
-fn former_commands_and_flags_give_their_new_name() {
-    let cases = [
-        ("migrate nginx.conf", "scrimp translate"),
-        ("remove web-1", "scrimp revoke"),
-        ("deploy shop . --variables -", "--set-environment"),
-        ("deploy shop . --variables=shop.env", "--set-environment"),
-    ];
+fn former_commands_give_their_new_name() {
+    let cases = [("migrate nginx.conf", "scrimp translate"), ("remove web-1", "scrimp revoke")];
     for (command, new_name) in cases {
         let (status, text) = run(&Vec::from_iter(command.split(' ')));
         assert!(status.code() == Some(2) && text.contains(new_name), "{command}: {status}: {text}");

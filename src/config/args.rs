@@ -63,8 +63,8 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Other tools", &["php", "healthcheck", "alert", "seeds", "render", "addresses", "completions"]),
 ];
 
-/// Returns a tip for a command that was renamed, or that scrimp lacks but similar tools have, such as `logs`. Without the
-/// tip, clap would suggest an unrelated command with a similar spelling.
+/// Returns a tip for a command that scrimp lacks but a newcomer may guess, such as `logs`. Without the tip, clap would
+/// suggest an unrelated command with a similar spelling.
 #[must_use]
 pub fn tip_for(command: &str) -> Option<&'static str> {
     Some(match command {
@@ -80,12 +80,6 @@ pub fn tip_for(command: &str) -> Option<&'static str> {
         "ps" | "ls" | "list" => "`scrimp apps` on a balancer lists the applications and workers of all machines",
         _ => return None,
     })
-}
-
-/// Returns a tip for a flag that was renamed.
-#[must_use]
-pub fn tip_for_flag(flag: &str) -> Option<&'static str> {
-    (flag == "--variables").then_some("use `scrimp deploy --set-environment`")
 }
 
 /// Returns the layout of `scrimp --help`. clap has only one heading for commands, so this renders each group

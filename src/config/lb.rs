@@ -80,7 +80,6 @@ impl LbConfig {
         let proxy = read_proxy(&mut section, needs_files);
         let generate = section.section("generate");
         let mut generate = read_generate(generate, mode, needs_files, &proxy);
-        section.refuse_former("https", "this table has a new name: write [lb.acme]");
         let acme = super::acme::read(section.section("acme"), needs_files);
         let alerts = super::alerts::read(super::alerts::section(&mut section), needs_files);
         let failover = super::failover::read(&mut section, needs_files);

@@ -76,9 +76,6 @@ pub(super) fn read(mut section: Section<'_>, sources: &Sources<'_>) -> (NodeConf
     let advertise = section.take_or_override("advertise", advertise.as_ref(), parse_advertise);
     let has_valid_addresses = !section.is_invalid("bind") && !section.is_invalid("advertise");
 
-    let message = "remove this key: a [[program]] is always restarted, and --restart is for a command after --";
-    section.refuse_former("restart", message);
-
     let config = NodeConfig {
         name: section.take_or_override("name", name.as_ref(), value::parse).unwrap_or_else(host_name),
         ignored_name: None,

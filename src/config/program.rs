@@ -223,7 +223,7 @@ fn read_restart(sources: &Sources<'_>, may_have_command: bool, config_errors: &E
 /// Reads each `[[program]]` of one file.
 fn read_tables(root: &mut Section<'_>) -> Vec<Table> {
     if root.has_table("program") {
-        root.refuse_former("program", "write [[program]] with a name, for example name = \"shop\"");
+        root.refuse("program", "write [[program]] with a name, for example name = \"shop\"");
     }
     root.sections("program").into_iter().map(read_table).collect()
 }

@@ -214,9 +214,8 @@ impl<'n> Section<'n> {
         }
     }
 
-    /// Records `message` as an error if the table has `key`, which an earlier build has accepted. The message must give the
-    /// new form.
-    pub(super) fn refuse_former(&mut self, key: &str, message: &str) {
+    /// Takes `key`, if the table has it, and records `message` as its error.
+    pub(super) fn refuse(&mut self, key: &str, message: &str) {
         if let Some(entry) = self.entries.remove(key) {
             self.config_errors.add(entry.position, message);
         }

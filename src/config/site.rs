@@ -205,16 +205,6 @@ pub(super) fn read_all<'n>(
 
 /// Lists the files of the sites. `etc` is the directory of the main file.
 pub(super) fn list_files(etc: &Path, config_errors: &ErrorCollector) -> Vec<PathBuf> {
-    // Report files in the directories that earlier versions used. Ignoring them would silently drop sites, or the
-    // settings that protect them.
-    for (old, table) in [("apps.d", "[[app]]"), ("programs.d", "[[program]]")] {
-        let first_file = std::fs::read_dir(etc.join(old)).ok().and_then(|entries| entries.flatten().next());
-        if let Some(file) = first_file {
-            let message = format!("{old} is no longer read: move this to {SITES_D}/NAME.toml, below a line {table}");
-            config_errors.add(SourcePosition::file(&file.path().into()), message);
-        }
-    }
-
     source::list_directory(&etc.join(SITES_D), config_errors)
 }
 

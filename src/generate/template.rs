@@ -100,10 +100,8 @@ impl Template {
         match Declaration::parse(text) {
             Ok(declaration) => Ok(Self { tera, file, declaration }),
             Err(UnknownName { name, line }) => {
-                let remedy = match name {
-                    "lb.https" => "write its new name, lb.acme",
-                    _ => "correct or remove it: the comment at the top of templates/nginx.conf.tera lists the names",
-                };
+                let remedy =
+                    "correct or remove it: the comment at the top of templates/nginx.conf.tera lists the names";
                 let what = format!("`applies:` has the unknown name {name:?}");
                 Err(TemplateError { file, line: Some(line), what, remedy })
             }

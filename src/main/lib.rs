@@ -73,13 +73,6 @@ fn wrong_usage(error: &clap::Error) -> ExitCode {
         return ExitCode::from(2);
     }
 
-    if let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg)
-        && let Some(tip) = args::tip_for_flag(flag)
-    {
-        log::print_error(format_args!("scrimp has no flag {flag}: {tip}"));
-        return ExitCode::from(2);
-    }
-
     let message = error.render().to_string();
     let redacted = redact::urls_in(&message);
     if !error.use_stderr() || redacted == message {

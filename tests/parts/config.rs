@@ -573,21 +573,11 @@ fn main_file_with_its_former_name_is_refused() {
 }
 
 #[test]
-fn former_keys_are_refused_with_their_new_form() {
-    let cases = [
-        ("[lb]\n[lb.https]\nmode = 'off'", "config.toml:2:5: lb.https: this table has a new name: write [lb.acme]"),
-        ("\n[program]\ncommand = ['true']", "config.toml:2:2: program: write [[program]] with a name"),
-        (
-            "[node]\nrestart = 'always'",
-            "config.toml:2:1: node.restart: remove this key: a [[program]] is always restarted, and --restart is for",
-        ),
-    ];
-    for (text, expected) in cases {
-        let etc = Etc::new();
-        etc.write("config.toml", text);
-        let mistakes = etc.mistakes(&Arguments::default());
-        assert!(mistakes.contains(expected), "{mistakes}");
-    }
+fn single_program_table_is_refused_with_the_right_form() {
+    let etc = Etc::new();
+    etc.write("config.toml", "\n[program]\ncommand = ['true']");
+    let mistakes = etc.mistakes(&Arguments::default());
+    assert!(mistakes.contains("config.toml:2:2: program: write [[program]] with a name"), "{mistakes}");
 }
 
 #[test]
@@ -630,7 +620,6 @@ fn applications_can_have_their_own_files() {
         ("sites.d/x.toml", "[[app]]\nname = 'y'\nport = 'auto'\nlisten = 82", "needs a program in the same file"),
         ("sites.d/x.toml", "name = ", "x.toml:1:8: this is not TOML"),
         ("sites.d/X_.toml", "", "site name"),
-        ("apps.d/old.toml", "", "apps.d is no longer read"),
     ] {
         etc.write(file, text);
         let errors = etc.mistakes(&Arguments::default());

@@ -163,5 +163,5 @@ fn unknown_name_in_a_declaration_is_an_error() {
     assert!(error.contains("unknown name \"user\"") && error.contains("lists the names"), "{error}");
 
     let error = Template::load(&careless("{# applies: http\n lb.https #}", directory.path())).unwrap_err().to_string();
-    assert!(error.contains("line 2") && error.contains("lb.acme"), "{error}");
+    assert!(error.contains("line 2") && error.contains("unknown name \"lb.https\""), "{error}");
 }
