@@ -1,6 +1,7 @@
 //! The vocabulary that all crates share: names, applications, members, settings, and what machines tell each other.
 //!
 //! - [`app`]: an application and its settings, and the offer in which a node announces its applications.
+//! - [`site_keys`]: the table of the keys of a site's file.
 //! - [`member`]: the members of the cluster (the roster).
 //! - [`deploy`]: the reports that a backend sends to the cluster about `scrimp restart`.
 //! - [`standby`]: a balancer's choice of a database's primary, and what a machine makes of it.
@@ -64,6 +65,7 @@ pub mod routing;
 pub mod section;
 pub mod share;
 pub mod shared_settings;
+pub mod site_keys;
 pub mod smoke;
 pub mod standby;
 #[cfg(any(test, feature = "testing"))]

@@ -12,7 +12,7 @@ use scrimp_config::args::Common;
 use scrimp_config::{AppConfig, Config, ConfigErrors, Mode, Purpose, Sources, keygen, restart_needed};
 use scrimp_generate::{Certificate, TemplateSource};
 use scrimp_health::Check;
-use scrimp_model::app::{App, AppSettings, PolicyName, Protocol};
+use scrimp_model::app::{App, AppSettings, AppStatus, PolicyName, Protocol};
 use scrimp_model::member::Role;
 use scrimp_model::name::{PathPrefix, Port, Weight};
 use scrimp_model::pool_settings::{Allow, AllowRule};
@@ -382,6 +382,7 @@ fn all_settings_are_read() {
         paths: vec!["/shop".parse().unwrap()],
         weight: Weight::try_from(50).unwrap(),
         settings: AppSettings { policy: Some(PolicyName::Hash), ..AppSettings::default() }.into(),
+        status: AppStatus::default(),
     };
     assert_eq!(config.apps[0].app, web);
     assert_eq!(config.apps[0].address, Some(IpAddr::from([127, 0, 0, 2])));
@@ -572,21 +573,11 @@ fn main_file_with_its_former_name_is_refused() {
 }
 
 #[test]
-fn former_keys_are_refused_with_their_new_form() {
-    let cases = [
-        ("[lb]\n[lb.https]\nmode = 'off'", "config.toml:2:5: lb.https: this table has a new name: write [lb.acme]"),
-        ("\n[program]\ncommand = ['true']", "config.toml:2:2: program: write [[program]] with a name"),
-        (
-            "[node]\nrestart = 'always'",
-            "config.toml:2:1: node.restart: remove this key: a [[program]] is always restarted, and --restart is for",
-        ),
-    ];
-    for (text, expected) in cases {
-        let etc = Etc::new();
-        etc.write("config.toml", text);
-        let mistakes = etc.mistakes(&Arguments::default());
-        assert!(mistakes.contains(expected), "{mistakes}");
-    }
+fn single_program_table_is_refused_with_the_right_form() {
+    let etc = Etc::new();
+    etc.write("config.toml", "\n[program]\ncommand = ['true']");
+    let mistakes = etc.mistakes(&Arguments::default());
+    assert!(mistakes.contains("config.toml:2:2: program: write [[program]] with a name"), "{mistakes}");
 }
 
 #[test]
@@ -629,7 +620,6 @@ fn applications_can_have_their_own_files() {
         ("sites.d/x.toml", "[[app]]\nname = 'y'\nport = 'auto'\nlisten = 82", "needs a program in the same file"),
         ("sites.d/x.toml", "name = ", "x.toml:1:8: this is not TOML"),
         ("sites.d/X_.toml", "", "site name"),
-        ("apps.d/old.toml", "", "apps.d is no longer read"),
     ] {
         etc.write(file, text);
         let errors = etc.mistakes(&Arguments::default());

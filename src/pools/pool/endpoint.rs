@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use scrimp_model::Failure;
-use scrimp_model::app::{App, AppSettings, AppState, Protocol};
+use scrimp_model::app::{App, AppSettings, AppState, AppStatus, Protocol};
 use scrimp_model::member::{Member, NodeId};
 use scrimp_model::name::{AppName, DomainPattern, NodeName, Port};
 use scrimp_model::share::Owner;
@@ -55,6 +55,8 @@ pub struct Endpoint {
     pub listen: Port,
     /// The application's settings, as this backend offers them.
     pub settings: Arc<AppSettings>,
+    /// The state that the backend reports with the application.
+    pub status: AppStatus,
     /// The application's smoke test, if it has one.
     pub smoke_test: Option<Arc<SmokeTest>>,
     /// Whether this balancer sends requests to the endpoint, why, and since when.
@@ -321,6 +323,7 @@ impl<'a> Endpoints<'a> {
             protocol: app.protocol,
             listen: app.listen,
             settings: Arc::clone(&app.settings),
+            status: app.status,
             smoke_test: app.smoke_test().map(Arc::new),
             condition,
             load: Arc::clone(&load),
@@ -363,6 +366,7 @@ impl Endpoint {
             protocol: Protocol::Http,
             listen: Port::new(80).expect("a valid port"),
             settings: Arc::default(),
+            status: AppStatus::default(),
             smoke_test: None,
             condition,
             load,

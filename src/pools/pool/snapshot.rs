@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use scrimp_model::app::{AppSettings, IpProtocol, RuleTable, Transport};
+use scrimp_model::app::{AppSettings, AppStatus, IpProtocol, RuleTable, Transport};
 use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port};
 use scrimp_model::pool_settings::PoolSettings;
 use scrimp_model::ready_path::Identity;
@@ -51,9 +51,27 @@ struct SavedPool {
     /// snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rules: Option<Arc<RuleTable>>,
+    #[serde(serialize_with = "serialize_backends")]
     backends: Vec<Arc<Backend>>,
+    #[serde(serialize_with = "serialize_backends")]
     backups: Vec<Arc<Backend>>,
     is_last_resort: bool,
+}
+
+/// A [`Backend`] leaves out its `settings` if nothing is set. In a snapshot, one that has a status keeps that field.
+fn serialize_backends<S: serde::Serializer>(backends: &[Arc<Backend>], serializer: S) -> Result<S::Ok, S::Error> {
+    #[derive(Serialize)]
+    struct SavedBackend<'a> {
+        #[serde(flatten)]
+        backend: &'a Backend,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        settings: Option<&'a AppSettings>,
+    }
+
+    serializer.collect_seq(backends.iter().map(|backend| {
+        let has_only_status = backend.settings.is_default() && backend.status != AppStatus::default();
+        SavedBackend { backend, settings: has_only_status.then_some(&*backend.settings) }
+    }))
 }
 
 /// A route of a [`Snapshot`] refers to a pool that the snapshot does not have.
