@@ -151,7 +151,7 @@ impl Watcher {
         self.refused = Some((files, Instant::now() + RETRY));
 
         let text = error.context("certificate files have changed, but the old ones stay in use");
-        let problem = Problem::new("lb.certificate", text).with_remedy("correct the files");
+        let problem = Problem::new("lb.certificate", text).with_fix("correct the files");
         CERTIFICATE_CHANGE.set([problem.logged_again_with_text()]);
     }
 
@@ -200,7 +200,7 @@ fn report(file: &Path, loaded: &Chain, chain: Result<&Chain, &String>, now: Syst
         (Some((text, _)), Ok(chain)) if chain != loaded => {
             report.set_problem(text, Some("run `scrimp reload` to use the new one in its file".to_owned()));
         }
-        (Some((text, remedy)), _) => report.set_problem(text, Some(remedy.to_owned())),
+        (Some((text, fix)), _) => report.set_problem(text, Some(fix.to_owned())),
         (None, Err(error)) => report.set_problem(error.clone(), None),
         (None, Ok(_)) => {}
     }

@@ -75,8 +75,8 @@ impl Provider {
             Some(Err(error)) => {
                 let failed =
                     OrderError::of_provider(format!("dns-01 with [lb.dns] fails: {error}"), retry_after(&error));
-                Err(match error.remedy {
-                    Some(remedy) => failed.with_remedy(remedy),
+                Err(match error.fix {
+                    Some(fix) => failed.with_fix(fix),
                     None => failed,
                 })
             }
@@ -341,7 +341,7 @@ impl Claim {
             propagation::wait(&name, &value, primary).await.map_err(|server| {
                 let message = format!("the name server {server} does not get the new TXT record of {name}");
                 ProviderError::new(ErrorKind::Unavailable, message)
-                    .with_remedy("check that this provider serves the zone, and that the name has no CNAME record")
+                    .with_fix("check that this provider serves the zone, and that the name has no CNAME record")
             })?;
 
             sleep(propagation::distant_delay(&self.provider.settings, written_at.elapsed())).await;

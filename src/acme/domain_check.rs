@@ -200,7 +200,7 @@ async fn check_tls_at(
         Ok(_) => TlsCheck::Secure,
         Err(error) if is_port_80_open(address).await => {
             let text = format!("{host} at {address} does not respond on port 443 ({error})");
-            TlsCheck::Closed(Reason::new(text).with_remedy("open the port, or remove the address from the DNS"))
+            TlsCheck::Closed(Reason::new(text).with_fix("open the port, or remove the address from the DNS"))
         }
         Err(_) => TlsCheck::Unreachable,
     }

@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn format_of_the_index() {
         use scrimp_model::testing::{Growth, check_format};
-        let problem = Some(Reason::new("no").with_remedy("mend it"));
+        let problem = Some(Reason::new("no").with_fix("mend it"));
         let entry = Entry {
             name: "a.de".parse().unwrap(),
             certificate: Some((5, [1; 16])),

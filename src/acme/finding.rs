@@ -101,7 +101,7 @@ impl DomainCheck {
     pub(super) fn problem(&self, name: &CertificateName) -> Option<Reason> {
         if let Some(error) = &self.dns_error {
             let text = format!("{name} has no address in the DNS ({error})");
-            return Some(Reason::new(text).with_remedy("add a record that points to the balancers"));
+            return Some(Reason::new(text).with_fix("add a record that points to the balancers"));
         }
 
         let wrong = self.probes.iter().find_map(|(address, result)| wrong(name, *address, result));
@@ -112,12 +112,12 @@ impl DomainCheck {
         let ProbeResult::Unreachable(error) = result else { return None };
         Some(if self.reaches_us() {
             Reason::new(format!("{address} is in the DNS of {name} but does not respond on port 80 ({error})"))
-                .with_remedy("open the port, or remove the address from the DNS")
+                .with_fix("open the port, or remove the address from the DNS")
         } else {
             Reason::new(format!(
                 "{name} points to {address}, which responds neither on port 80 ({error}) nor on port 443"
             ))
-            .with_remedy("open both ports to the internet")
+            .with_fix("open both ports to the internet")
         })
     }
 }
@@ -128,14 +128,14 @@ fn wrong(name: &CertificateName, address: IpAddr, result: &ProbeResult) -> Optio
     Some(match result {
         ProbeResult::Other(status @ 300..400) => {
             Reason::new(format!("{points}, which redirects ACME challenges away from the balancers (status {status})"))
-                .with_remedy("let it pass /.well-known/acme-challenge/ on to port 80 of the balancers")
+                .with_fix("let it pass /.well-known/acme-challenge/ on to port 80 of the balancers")
         }
         ProbeResult::Other(status) => {
             Reason::new(format!("{points}, which is not a balancer of this cluster (status {status})"))
-                .with_remedy("change the DNS")
+                .with_fix("change the DNS")
         }
         ProbeResult::Private if address.is_loopback() => {
-            Reason::new(format!("{points} on this machine")).with_remedy("remove it from /etc/hosts")
+            Reason::new(format!("{points} on this machine")).with_fix("remove it from /etc/hosts")
         }
         ProbeResult::Private => Reason::new(format!("{points}, which is not reachable from the internet")),
         ProbeResult::Ours | ProbeResult::OursOverTls | ProbeResult::Unreachable(_) => return None,

@@ -13,7 +13,7 @@ use scrimp_report::CertificateReport;
 
 use crate::reason::Reason;
 
-/// Describes the application that occupies port 443, with a hint. Returns `None` if the port is free for HTTPS.
+/// Describes the application that occupies port 443, with a suggested fix. Returns `None` if the port is free for HTTPS.
 pub(super) fn conflict(pools: &Pools) -> Option<Reason> {
     let is_tcp = |route: &&Route| route.listen == HTTPS_PORT && route.transport == Transport::Tcp;
     let owner = match pools.routes.iter().find(is_tcp) {
@@ -23,8 +23,8 @@ pub(super) fn conflict(pools: &Pools) -> Option<Reason> {
         }
     };
 
-    let remedy = "give it another port, or set lb.acme.mode = \"off\" and restart scrimp";
-    Some(Reason::new(format!("{owner} has port 443")).with_remedy(remedy))
+    let fix = "give it another port, or set lb.acme.mode = \"off\" and restart scrimp";
+    Some(Reason::new(format!("{owner} has port 443")).with_fix(fix))
 }
 
 /// Adds to a certificate's `report` that its names get no HTTPS because another application occupies port 443.

@@ -122,7 +122,7 @@ pub(super) fn left_out(
         names.remove(name);
     }
 
-    let reason = Reason::new(NOT_PUBLIC).with_remedy("use a domain that you own, or add [[lb.certificate]]");
+    let reason = Reason::new(NOT_PUBLIC).with_fix("use a domain that you own, or add [[lb.certificate]]");
     (!names.is_empty()).then(|| CertificateReport {
         names: names.into_iter().collect(),
         state: CertificateState::LeftOut { reason: reason.to_string() },

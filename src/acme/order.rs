@@ -103,9 +103,9 @@ impl OrderError {
         Self { reason: Reason::new(reason), ..Self::default() }
     }
 
-    /// Adds a hint that tells the user how to fix the error.
-    pub(super) fn with_remedy(self, remedy: impl Into<String>) -> Self {
-        Self { reason: self.reason.with_remedy(remedy), ..self }
+    /// Adds a suggested fix.
+    pub(super) fn with_fix(self, fix: impl Into<String>) -> Self {
+        Self { reason: self.reason.with_fix(fix), ..self }
     }
 
     /// Returns the error for a refusal that the CA has explained with `message`.
@@ -144,8 +144,8 @@ impl OrderError {
             ManualStep::SetProvider => {
                 let error =
                     Self::new("the CA does not offer dns-persist-01, and no token has the zone of this wildcard");
-                let remedy = "set [lb.dns] with a token for the zone, or add [[lb.certificate]]";
-                Self { retry_after: Some(UNSUPPORTED_RETRY_DELAY), ..error.with_remedy(remedy) }
+                let fix = "set [lb.dns] with a token for the zone, or add [[lb.certificate]]";
+                Self { retry_after: Some(UNSUPPORTED_RETRY_DELAY), ..error.with_fix(fix) }
             }
         };
         Self { manual_step: Some(manual_step), ..error }
@@ -198,7 +198,7 @@ impl Session {
     ) -> Result<Issued, OrderError> {
         if name.to_string().contains('_') {
             let error = OrderError::new("CAs issue none for a name with an underscore");
-            return Err(error.with_remedy("use another name, or add a wildcard in [[lb.certificate]]"));
+            return Err(error.with_fix("use another name, or add a wildcard in [[lb.certificate]]"));
         }
 
         let mut progress = Progress { order: unfinished, is_accepted: false, claim: None };
@@ -520,17 +520,16 @@ fn may_be_caused_by_replaces(error: &Error) -> bool {
     }
 }
 
-/// Returns the error for a failed validation. Adds a hint if the challenge was a TXT record, or if Let's Encrypt
+/// Returns the error for a failed validation. Adds a suggested fix if the challenge was a TXT record, or if Let's Encrypt
 /// reports a failed "secondary validation", a phrase that few people understand.
 fn explain(detail: &str, is_by_dns: bool) -> OrderError {
     let error = OrderError::of_ca(detail.to_owned());
     let is_remote = detail.to_ascii_lowercase().contains("secondary validation");
 
     if is_by_dns {
-        error
-            .with_remedy("check that the zone is delegated to your DNS provider, and that all its name servers respond")
+        error.with_fix("check that the zone is delegated to your DNS provider, and that all its name servers respond")
     } else if is_remote {
-        error.with_remedy("open port 80 to all countries, because the CA connects from several")
+        error.with_fix("open port 80 to all countries, because the CA connects from several")
     } else {
         error
     }

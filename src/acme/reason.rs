@@ -14,50 +14,51 @@ const STATUS_QUOTE_BYTES_MAX: usize = 300;
 /// names.
 const LOG_QUOTE_BYTES_MAX: usize = 16 * 1024;
 
-/// A sentence that says what is wrong, and an optional hint on how to fix it. Both are truncated and sanitized, because
+/// A sentence that says what is wrong, and an optional suggested fix. Both are truncated and sanitized, because
 /// they may quote a CA or another balancer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Reason {
     text: Remark,
-    remedy: Option<Remark>,
+    #[serde(rename = "remedy")]
+    fix: Option<Remark>,
 }
 
 impl Reason {
     pub(super) fn new(text: impl Into<String>) -> Self {
-        Self { text: text.into().into(), remedy: None }
+        Self { text: text.into().into(), fix: None }
     }
 
-    pub(super) fn with_remedy(self, remedy: impl Into<String>) -> Self {
-        Self { remedy: Some(remedy.into().into()), ..self }
+    pub(super) fn with_fix(self, fix: impl Into<String>) -> Self {
+        Self { fix: Some(fix.into().into()), ..self }
     }
 
     /// Appends `step` to the suggested fix, as the thing to do after it. `None` changes nothing.
     pub(super) fn with_next_step(self, step: Option<String>) -> Self {
         let Some(step) = step else { return self };
-        let remedy = match &self.remedy {
+        let fix = match &self.fix {
             Some(first) => format!("{first}. Then {step}"),
             None => step,
         };
-        self.with_remedy(remedy)
+        self.with_fix(fix)
     }
 
     /// Returns `text`, which is not truncated, followed by the suggested fix of this reason.
     pub(super) fn for_log(&self, text: &str) -> String {
-        match &self.remedy {
-            Some(remedy) => Failure::new(text, remedy.to_string()).to_string(),
+        match &self.fix {
+            Some(fix) => Failure::new(text, fix.to_string()).to_string(),
             None => text.to_owned(),
         }
     }
 
     /// Shows this reason and its suggested fix as the problem in a certificate's status report.
     pub(super) fn set_problem(&self, report: &mut CertificateReport) {
-        report.set_problem(self.text.to_string(), self.remedy.clone().map(String::from));
+        report.set_problem(self.text.to_string(), self.fix.clone().map(String::from));
     }
 
     /// Shows this reason in a certificate's status report, as the problem `EFFECT: REASON`. `effect` is what the reason
     /// causes. If the report's state is `Failed`, also replaces the reason of that state.
     pub(super) fn set_cause_of(&self, effect: &str, report: &mut CertificateReport) {
-        report.set_problem(format!("{effect}: {}", self.text), self.remedy.clone().map(String::from));
+        report.set_problem(format!("{effect}: {}", self.text), self.fix.clone().map(String::from));
         if let CertificateState::Failed { reason } = &mut report.state {
             *reason = self.to_string();
         }
@@ -67,8 +68,8 @@ impl Reason {
 /// Formats the message and its suggested fix in the same way as `scrimp status` formats a problem.
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.remedy {
-            Some(remedy) => Problem::new("", self.text.to_string()).with_remedy(remedy.clone()).fmt(f),
+        match &self.fix {
+            Some(fix) => Problem::new("", self.text.to_string()).with_fix(fix.clone()).fmt(f),
             None => self.text.fmt(f),
         }
     }
@@ -122,7 +123,7 @@ mod tests {
     #[test]
     fn log_has_the_whole_error_of_a_dns_provider() {
         let text = format!("{}the cause", "word ".repeat(300));
-        let error = crate::order::OrderError::of_provider(text.clone(), None).with_remedy("renew the token");
+        let error = crate::order::OrderError::of_provider(text.clone(), None).with_fix("renew the token");
 
         let logged = error.for_log();
         assert!(logged.contains(&text) && logged.contains("renew the token"), "{logged}");

@@ -219,7 +219,7 @@ mod tests {
             redirects.checked(&name(), result, now);
             redirected(redirects)
         };
-        let closed = || TlsCheck::Closed(Reason::new("port 443 is closed").with_remedy("open it"));
+        let closed = || TlsCheck::Closed(Reason::new("port 443 is closed").with_fix("open it"));
 
         assert_eq!(redirected(&redirects), 0);
         assert_eq!(check(&mut redirects, closed()), 0);

@@ -25,7 +25,7 @@ use crate::clock::Now;
 use crate::exchange::{Index, Others, seconds};
 use crate::reason::Reason;
 
-/// The hint for the user while a certificate still needs the old cluster key.
+/// The suggested fix for the user while a certificate still needs the old cluster key.
 pub(super) const KEEP_OLD_KEY: &str = "leave the old key in the key file until this message is gone";
 
 /// Longest time that ACME orders are delayed while another balancer prefers a different cluster key. Without a limit, a
@@ -135,9 +135,8 @@ impl Rotation {
         let other_key = self.other_key.map(|(node, _)| {
             let name = roster.members.iter().find(|member| member.id == node).and_then(|member| member.name.as_ref());
             let name = name.map_or_else(|| node.to_string(), ToString::to_string);
-            Reason::new(format!("balancer {name} has another cluster key first")).with_remedy(
-                "reload all balancers with the same key file, or delete the old key if that balancer is lost",
-            )
+            Reason::new(format!("balancer {name} has another cluster key first"))
+                .with_fix("reload all balancers with the same key file, or delete the old key if that balancer is lost")
         });
 
         let revocations: BTreeMap<String, &Revocation> =

@@ -33,14 +33,14 @@ pub enum AdminError {
     #[error("{0} exists and is not a socket; move it away, or choose another path with --admin")]
     NotASocket(PathBuf),
     /// The unix socket cannot be created.
-    #[error("cannot open the admin socket {path}: {source}; {remedy}")]
+    #[error("cannot open the admin socket {path}: {source}; {fix}")]
     Socket {
         /// The path of the socket.
         path: PathBuf,
         /// The error of the system.
         source: io::Error,
-        /// A hint for the user on how to fix the error.
-        remedy: &'static str,
+        /// A suggested fix.
+        fix: &'static str,
     },
     /// Another program uses the TCP port.
     #[error("admin address {0} is in use; stop what listens there (ss -ltnp shows it), or choose another with --admin")]
@@ -211,15 +211,15 @@ fn has_listener(name: &SockAddr) -> io::Result<bool> {
     }
 }
 
-/// Wraps an error with the unix socket at `path`, and adds a hint on how to fix it.
+/// Wraps an error with the unix socket at `path`, and adds a suggested fix.
 fn socket_error(path: &Path, source: io::Error) -> AdminError {
-    let remedy = match source.kind() {
+    let fix = match source.kind() {
         io::ErrorKind::PermissionDenied => "run scrimp as a user that may write there, or choose a path with --admin",
         io::ErrorKind::ReadOnlyFilesystem => "choose a path that can be written with --admin",
         io::ErrorKind::InvalidInput => "a socket's path has at most 107 bytes: choose a shorter one with --admin",
         _ => "choose another path with --admin",
     };
-    AdminError::Socket { path: path.to_owned(), source, remedy }
+    AdminError::Socket { path: path.to_owned(), source, fix }
 }
 
 #[cfg(test)]
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn bind_errors_have_a_remedy() {
+    fn bind_errors_have_a_fix() {
         let long = PathBuf::from(format!("/tmp/{}", "x".repeat(200)));
         assert!(unix(&long).unwrap_err().to_string().contains("107 bytes"));
 

@@ -43,8 +43,8 @@ pub(super) fn file_problem(report: &ConfigReport) -> Option<Problem> {
         if !report.blocks_start {
             return Some(problem);
         }
-        let remedy = "correct this, then run `scrimp reload`, because a restart would fail, or skip a site";
-        return Some(problem.with_remedy(remedy));
+        let fix = "correct this, then run `scrimp reload`, because a restart would fail, or skip a site";
+        return Some(problem.with_fix(fix));
     }
 
     let is_same = |old: &[u8], new: &[u8]| old == new || (report.ignores_program && same_except_programs(old, new));
@@ -56,7 +56,7 @@ pub(super) fn file_problem(report: &ConfigReport) -> Option<Problem> {
     if let Some((file, _)) = changed {
         let file = file.display();
         let problem = Problem::new(&file, format!("{file} has changed, but this node has not read it again"));
-        return Some(problem.with_remedy("run `scrimp check`, then `scrimp reload`"));
+        return Some(problem.with_fix("run `scrimp check`, then `scrimp reload`"));
     }
 
     let changed = report.needs_restart.join(", ");
@@ -67,14 +67,14 @@ pub(super) fn file_problem(report: &ConfigReport) -> Option<Problem> {
 /// Returns a problem for each setting of this balancer that only a backend can apply, if no backend does. These are
 /// applications with port `auto` or `files`, and `[[use]]` sections.
 pub(super) fn ignored_apps(report: &ConfigReport, roster: &Roster) -> Vec<Problem> {
-    let remedy = "start `scrimp backend` on this machine: `systemctl enable --now scrimp-backend`";
+    let fix = "start `scrimp backend` on this machine: `systemctl enable --now scrimp-backend`";
     let mut problems = Vec::new();
 
     let members = roster.members.iter().filter(|member| member.state != MemberState::Left);
     let offered: Vec<_> = members.flat_map(|member| &member.offer).flat_map(|offer| &offer.apps).collect();
     for name in report.ignored_apps.iter().filter(|name| offered.iter().all(|(app, _)| app.name != **name)) {
         let text = format!("application {name} has port auto or files, which need a backend, and no backend offers it");
-        problems.push(Problem::new(name.as_str(), text).with_remedy(remedy));
+        problems.push(Problem::new(name.as_str(), text).with_fix(fix));
     }
 
     let own_ip = roster.this_node().map(|me| me.address.ip());
@@ -83,7 +83,7 @@ pub(super) fn ignored_apps(report: &ConfigReport, roster: &Roster) -> Vec<Proble
     };
     if report.ignores_uses && !roster.members.iter().any(is_local_backend) {
         let text = "only a backend opens the port of a [[use]], and this machine has none";
-        problems.push(Problem::new("[[use]]", text).with_remedy(remedy));
+        problems.push(Problem::new("[[use]]", text).with_fix(fix));
     }
 
     problems

@@ -318,7 +318,7 @@ fn only_for(pool: &Pool) -> Option<String> {
     pool.settings.root.clients.as_ref().map(|clients| format!("the setting `clients` admits: {clients}"))
 }
 
-/// Returns a hint for a URL that is not served: another port or path at which its host is served, or else the most
+/// Returns a suggested fix for a URL that is not served: another port or path at which its host is served, or else the most
 /// similar host that is served.
 fn nearest(pools: &Pools, target: &Target) -> Option<String> {
     served_elsewhere(pools, target).or_else(|| similar_host(pools, target))
@@ -372,7 +372,7 @@ fn refused(pools: &Pools, roster: &Roster, target: &Target) -> Vec<String> {
         }
 
         let node = member.name.as_ref().map_or_else(|| member.id.to_string(), ToString::to_string);
-        Some(format!("refused: {} of {node}: {}: {}", refused.app, refused.reason, refused.remedy))
+        Some(format!("refused: {} of {node}: {}: {}", refused.app, refused.reason, refused.fix))
     };
 
     pools.refused.iter().filter_map(sentence).take(REFUSED_MAX).collect()

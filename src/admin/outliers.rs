@@ -32,7 +32,7 @@ pub(super) fn set_problems(board: &Board, pools: &Pools, sites: &[Site<'_>]) {
         } else {
             format!("{subject}{site} is ejected: {}", outlier.reason)
         };
-        let remedy = format!("read the application's log on {node}");
+        let fix = format!("read the application's log on {node}");
 
         // A backend from service discovery is not a member, and may leave its list at any time. So do not wait for it.
         let is_member = pools.node_addresses.contains_key(&endpoint.node);
@@ -40,7 +40,7 @@ pub(super) fn set_problems(board: &Board, pools: &Pools, sites: &[Site<'_>]) {
             Some(section) => Awaited::Section(app.clone(), node.clone(), section.clone()),
             None => Awaited::Served(app.clone(), node.clone()),
         };
-        let problem = Problem::new(&subject, text).with_remedy(remedy).alerts_as(format_args!("{app} of {node}"));
+        let problem = Problem::new(&subject, text).with_fix(fix).alerts_as(format_args!("{app} of {node}"));
         Some(problem.owned_by(endpoint.owner).awaits(is_member.then_some(awaited)))
     });
 

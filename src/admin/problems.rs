@@ -227,7 +227,7 @@ fn set_process(board: &Board, sources: &Sources, now: SystemTime) {
 
     let lost = |error| {
         let text = format!("the log cannot be written: {error} ({} lines lost so far)", log::lost_lines());
-        Problem::new("standard error", text).with_remedy("check the file or pipe that gets standard error")
+        Problem::new("standard error", text).with_fix("check the file or pipe that gets standard error")
     };
     board.set(LOG, log::last_error().map(lost));
 }
@@ -254,7 +254,7 @@ fn set_alone(board: &Board, role: Role, uptime: Duration, roster: &Roster, join:
         (_, true) => no_member = Some(alone(role, join, stores)),
         (Role::Backend, false) if !may_have_balancer => {
             let problem = Problem::new("cluster", "no balancer is in the cluster: this backend gets no requests");
-            no_balancer = Some(problem.with_remedy("start a balancer, or look at its log"));
+            no_balancer = Some(problem.with_fix("start a balancer, or look at its log"));
         }
         (_, false) => {}
     }
@@ -284,7 +284,7 @@ fn set_lists(board: &Board, lists: &[ListReport]) {
     let subject = |list: &ListReport| format!("{}: {}", list.subject(), list.source);
     let problem = |list: &ListReport| {
         let problem = list.problem.as_ref()?;
-        Some(Problem::new(subject(list), problem.context(subject(list))).with_remedy("check that source of backends"))
+        Some(Problem::new(subject(list), problem.context(subject(list))).with_fix("check that source of backends"))
     };
     let ending = |ended: &Problem| {
         lists.iter().map(subject).find(|list| list == ended.subject()).map(|list| format!("{list} is valid again"))
@@ -353,15 +353,15 @@ fn set_refused(board: &Board, roster: &Roster, pools: &Pools) {
 
     let name = show::node_names(roster, pools);
     let key = show::key_owners(roster);
-    let problem = |Refused { node, app, reason, remedy }: &Refused| {
+    let problem = |Refused { node, app, reason, fix }: &Refused| {
         let subject = format!("{app} of {}", name(*node));
-        let needs_upgrade = *remedy == scrimp_pools::pool::UPGRADE_HINT;
+        let needs_upgrade = *fix == scrimp_pools::pool::UPGRADE_FIX;
         let reason = if needs_upgrade { format!("{reason}{}", versions_suffix(roster, *node)) } else { reason.clone() };
 
         let machine = roster.members.iter().find(|member| member.id == *node).and_then(|member| member.name.clone());
-        let feedback = OfferProblem::Refused(app.clone(), Failure::new(&reason, *remedy).into());
+        let feedback = OfferProblem::Refused(app.clone(), Failure::new(&reason, *fix).into());
         Problem::new(&subject, format!("application {subject} is not served in full: {reason}"))
-            .with_remedy(*remedy)
+            .with_fix(*fix)
             .alerts_as(app)
             .awaits(machine.map(Awaited::Backend))
             .owned_by(key(*node).site(app))
@@ -449,7 +449,7 @@ fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool)
         let problem = |LocalAppReport { app, reason, .. }: &LocalAppReport| {
             // `reason` is `None` until the application's first health check has finished. Report no problem until then.
             let problem = Problem::new(&app.name, reason.as_ref()?.context(format!("application {} {text}", app.name)));
-            Some(problem.with_remedy("read the application's log, and check its port and `health`"))
+            Some(problem.with_fix("read the application's log, and check its port and `health`"))
         };
         board.set(kind, apps.iter().filter(|report| report.state == state).filter_map(problem));
     }
@@ -463,7 +463,7 @@ fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool)
     let drained = apps.iter().filter(is_paused).filter(|report| is_drain_manual && !is_served(report.app.name.clone()));
     let drained = drained.map(|LocalAppReport { app, .. }| {
         let text = format!("application {} is drained", app.name);
-        Problem::new(&app.name, text).with_remedy("run `scrimp undrain` to offer it again")
+        Problem::new(&app.name, text).with_fix("run `scrimp undrain` to offer it again")
     });
     board.set(DRAINED, drained);
 }
@@ -516,7 +516,7 @@ fn failing(pools: &Pools, sites: &[sites::Site<'_>], now: Instant) -> Vec<Proble
             .awaits(Awaited::Response(site.into()))
             .owned_by(endpoint.owner)
             .quoted(is_reported_by_judge(pools, key, &endpoint.node_name))
-            .with_remedy("check that the application speaks the protocol of its [[app]], and read this balancer's log")
+            .with_fix("check that the application speaks the protocol of its [[app]], and read this balancer's log")
     });
     problems.collect()
 }
@@ -542,21 +542,21 @@ fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec
                     "application {app} cannot be reached on port {listen}, which is for HTTPS, because this balancer has \
                      no certificate"
                 );
-                let remedy =
+                let fix =
                     "add [[lb.certificate]] with chain and key, then run `scrimp reload`, or offer it with listen=80";
-                Some(Problem::new(app, text).with_remedy(remedy).owned_by(route.pool.owner))
+                Some(Problem::new(app, text).with_fix(fix).owned_by(route.pool.owner))
             }
             Some(domain) if !is_covered(&certificates, domain) => {
                 let text = format!(
                     "no certificate covers {domain} (application {app} on port {listen}), so browsers refuse it"
                 );
-                let remedy = match domain {
+                let fix = match domain {
                     DomainPattern::Exact(_) => "add [[lb.certificate]] for it, then run `scrimp reload`",
                     DomainPattern::Wildcard(_) => {
                         "add [[lb.certificate]] for it, or use automatic HTTPS with [lb.dns], then run `scrimp reload`"
                     }
                 };
-                Some(Problem::new(domain, text).with_remedy(remedy).owned_by(route.pool.owner))
+                Some(Problem::new(domain, text).with_fix(fix).owned_by(route.pool.owner))
             }
             _ => None,
         }
@@ -585,7 +585,7 @@ fn unused_certificates(pools: &Pools, certificates: &[CertificateReport]) -> Vec
         let text = format!(
             "the certificate {file} is unused: application {app} has no `domains`, so it is not served over HTTPS"
         );
-        Problem::new(file, text).with_remedy(format!("list the certificate's hosts in `domains` of {app}"))
+        Problem::new(file, text).with_fix(format!("list the certificate's hosts in `domains` of {app}"))
     };
 
     let files = certificates.iter().filter(|report| report.state == CertificateState::File);
@@ -636,7 +636,7 @@ fn duplicate_names(roster: &Roster) -> Vec<Problem> {
         let count = addresses.len();
         let shown: Vec<String> = addresses.into_iter().take(DUPLICATES_SHOWN_MAX).collect();
         Problem::new(name, format!("{count} nodes are named {name} ({})", shown.join(", ")))
-            .with_remedy("give each a name of its own (node.name or --name)")
+            .with_fix("give each a name of its own (node.name or --name)")
     };
     duplicates.map(problem).collect()
 }

@@ -344,7 +344,7 @@ async fn routing(State(shared): Node) -> Json<Option<RoutingView>> {
     let pools = pools.get();
 
     let sentence = |refused: &Refused| {
-        Failure::new(format!("application {} is left out: {}", refused.app, refused.reason), refused.remedy).to_string()
+        Failure::new(format!("application {} is left out: {}", refused.app, refused.reason), refused.fix).to_string()
     };
     let left_out = pools.refused.iter().map(sentence).collect();
 

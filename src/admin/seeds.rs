@@ -47,17 +47,17 @@ pub(super) fn alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -> Pr
 
     if let Some(errors) = scrimp_report::list_errors(&tried) {
         Problem::new("cluster", errors.reword(|reasons| format!("this node is alone: no seed let it in ({reasons})")))
-            .with_remedy("check that a balancer runs there, and that its gossip port is open")
+            .with_fix("check that a balancer runs there, and that its gossip port is open")
     } else if stores.is_empty() && role == Role::Backend {
-        problem(": it has no seed, so it finds no balancer").with_remedy("specify a balancer or a store with --seed")
+        problem(": it has no seed, so it finds no balancer").with_fix("specify a balancer or a store with --seed")
     } else if role == Role::Balancer && has_no_other_seed {
-        problem(": no other has joined it").with_remedy("run `scrimp invite` to add a machine")
+        problem(": no other has joined it").with_fix("run `scrimp invite` to add a machine")
     } else if has_no_other_seed {
-        problem(": its only seed is its own address").with_remedy("specify a balancer on another machine")
+        problem(": its only seed is its own address").with_fix("specify a balancer on another machine")
     } else if stores.iter().all(|store| !store.ok) {
-        problem(", and no seed store works").with_remedy("run `scrimp seeds` to see why")
+        problem(", and no seed store works").with_fix("run `scrimp seeds` to see why")
     } else {
-        problem(": the seed stores name no other node").with_remedy(
+        problem(": the seed stores name no other node").with_fix(
             "give a running balancer the same store and cluster.name (a directory must be shared by all machines)",
         )
     }

@@ -731,7 +731,7 @@ fn refused(roster: &Roster, pools: &Pools) -> Vec<RefusedView> {
         node: name(refused.node),
         app: refused.app.to_string(),
         reason: refused.reason.clone(),
-        fix: refused.remedy.to_owned(),
+        fix: refused.fix.to_owned(),
     };
 
     let key = key_owners(roster);

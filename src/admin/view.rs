@@ -203,7 +203,7 @@ pub struct RefusedView {
     pub app: String,
     /// Why the offer is not served in full.
     pub reason: String,
-    /// A hint on how to fix it.
+    /// A suggested fix.
     pub fix: String,
 }
 

@@ -168,7 +168,7 @@ fn unresolved(alert: &Alert) -> Problem {
 
     let subject = &alert.subject;
     Problem::new(subject, format!("the alert about {subject} is still open: {cause}"))
-        .with_remedy(format!("repair it, or run `scrimp alert --forget {}` if it is gone for good", subject.id()))
+        .with_fix(format!("repair it, or run `scrimp alert --forget {}` if it is gone for good", subject.id()))
 }
 
 fn state_of(other: &OtherBalancer) -> Option<&AlertState> {
@@ -263,7 +263,7 @@ impl Driver {
         let error = post_error.or(probe.error.as_deref());
 
         WEBHOOK.set(error.map(|error| {
-            Problem::new("lb.alerts.webhook", error).with_remedy("check lb.alerts.webhook with `scrimp alert --test`")
+            Problem::new("lb.alerts.webhook", error).with_fix("check lb.alerts.webhook with `scrimp alert --test`")
         }));
     }
 

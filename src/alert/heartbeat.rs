@@ -53,7 +53,7 @@ async fn beat(url: &SecretUrl, interval: Duration, is_ready: &(impl Fn() -> bool
 
         HEARTBEAT.set(outcome.err().map(|error| {
             Problem::new("lb.alerts.heartbeat", format!("cannot send the heartbeat to {url}: {error}"))
-                .with_remedy("check lb.alerts.heartbeat")
+                .with_fix("check lb.alerts.heartbeat")
         }));
 
         sleep_until(next).await;

@@ -76,8 +76,8 @@ pub(super) async fn errors(args: &args::Errors) -> Result<(), ExitReason> {
             let message = "this id is not among the last 100 failed or slow requests of this balancer, \
                            or its last 500 rejected ones";
             let has_others = node.status().await.is_ok_and(|status| status.balancers.len() > 1);
-            let hint = if has_others { ": ask the other balancers" } else { "" };
-            return Err(anyhow::anyhow!("{message}{hint}").into());
+            let fix = if has_others { ": ask the other balancers" } else { "" };
+            return Err(anyhow::anyhow!("{message}{fix}").into());
         }
     }
 

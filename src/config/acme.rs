@@ -37,6 +37,6 @@ pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Settin
 
 /// Reads the credentials for ACME external account binding (EAB, RFC 8555, 7.3.4).
 fn read_binding(file: &Path) -> Result<Binding, String> {
-    let text = key::read_secret(file).map_err(|error| format!("{error}{}", source::unreadable_hint(file)))?;
+    let text = key::read_secret(file).map_err(|error| format!("{error}{}", source::unreadable_fix(file)))?;
     text.parse::<Binding>().map_err(|error| format!("{}: {error}", file.display()))
 }

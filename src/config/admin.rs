@@ -81,7 +81,7 @@ pub(super) fn read(
 /// Reads the path of the token file, and checks that the file is private and has a token in its first line.
 fn token_file(node: &Node) -> Result<PathBuf, String> {
     let file = key::path_of_secret("token", node)?;
-    let text = key::read_secret(&file).map_err(|error| format!("{error}{}", source::unreadable_hint(&file)))?;
+    let text = key::read_secret(&file).map_err(|error| format!("{error}{}", source::unreadable_fix(&file)))?;
 
     if text.lines().next().is_none_or(|line| line.trim().is_empty()) {
         return Err(format!("the first line of {} is empty: write the token there", file.display()));

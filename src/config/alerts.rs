@@ -70,7 +70,7 @@ fn secret_url(node: &Node, needs_files: bool) -> Result<Option<SecretUrl>, Strin
         return Err(format!("expected {EXPECTED}. The value is not shown, because it may be a secret"));
     };
 
-    let text = key::read_secret(&file).map_err(|error| format!("{error}{}", source::unreadable_hint(&file)))?;
+    let text = key::read_secret(&file).map_err(|error| format!("{error}{}", source::unreadable_fix(&file)))?;
     let url = first_line(&text).parse();
     url.map(Some).map_err(|error| format!("{}: {error}", file.display()))
 }

@@ -31,8 +31,8 @@ enum Choice {
 /// Reads the settings `provider`, `token`, `endpoint` and `ttl`. If `needs_files`, the token file or the provider's
 /// executable must exist. On an error, records it in `section` and returns `None`.
 pub(super) fn read(section: &mut Section<'_>, needs_files: bool) -> Option<DnsSettings> {
-    let hint = format!("write one of {}", providers().join(", "));
-    let choice = section.require("provider", &hint, |node| choice(node, needs_files));
+    let fix = format!("write one of {}", providers().join(", "));
+    let choice = section.require("provider", &fix, |node| choice(node, needs_files));
 
     let service = if let Some(Choice::Hosted(service)) = choice { Some(service) } else { None };
     let default_ttl = service.map_or(TTL, |service| service.ttl_min.max(TTL));
@@ -40,10 +40,10 @@ pub(super) fn read(section: &mut Section<'_>, needs_files: bool) -> Option<DnsSe
 
     let provider = match choice {
         Some(Choice::Rfc2136) => {
-            let hint = "write the path of a file with a TSIG key in the form hmac-sha256:KEYNAME:BASE64";
-            let token = section.require("token", hint, |node| tsig_file(node, needs_files));
-            let hint = "write the primary name server of the zone, like \"ns1.example.com:53\"";
-            let endpoint = section.require("endpoint", hint, name_server);
+            let fix = "write the path of a file with a TSIG key in the form hmac-sha256:KEYNAME:BASE64";
+            let token = section.require("token", fix, |node| tsig_file(node, needs_files));
+            let fix = "write the primary name server of the zone, like \"ns1.example.com:53\"";
+            let endpoint = section.require("endpoint", fix, name_server);
             DnsProvider::Rfc2136(NameServer { endpoint: endpoint?, token: token? })
         }
         Some(Choice::Route53) => {
@@ -52,8 +52,8 @@ pub(super) fn read(section: &mut Section<'_>, needs_files: bool) -> Option<DnsSe
         }
         Some(Choice::Hosted(service)) => {
             reject_key(section, "endpoint", "only rfc2136 and route53 have an endpoint");
-            let hint = "write the path of a file with an API token that may change the zone";
-            DnsProvider::Hosted(service, section.require("token", hint, |node| token_file(node, needs_files))?)
+            let fix = "write the path of a file with an API token that may change the zone";
+            DnsProvider::Hosted(service, section.require("token", fix, |node| token_file(node, needs_files))?)
         }
         Some(Choice::Exec(program)) => {
             reject_key(section, "token", "the program gets no token");

@@ -23,12 +23,12 @@ enum Choice {
 /// Reads `[lb.floating-ip]`, and returns the settings of each address. If `needs_files`, the token file or the program
 /// must exist. Returns `None` after an error, which is recorded.
 pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Vec<FloatingSettings>> {
-    let hint = format!("write one of {}", PROVIDERS.join(", "));
-    let choice = section.require("provider", &hint, |node| choice(node, needs_files));
+    let fix = format!("write one of {}", PROVIDERS.join(", "));
+    let choice = section.require("provider", &fix, |node| choice(node, needs_files));
 
     let supports_ipv6 = !matches!(choice, Some(Choice::DigitalOcean | Choice::Aws));
-    let hint = "write the floating IP address that the provider has given you";
-    let addresses = section.require("address", hint, |node| addresses(node, supports_ipv6));
+    let fix = "write the floating IP address that the provider has given you";
+    let addresses = section.require("address", fix, |node| addresses(node, supports_ipv6));
 
     let file = |node: &Node| token_file(node, needs_files);
     let token = match choice {
@@ -99,7 +99,7 @@ fn address(node: &Node, supports_ipv6: bool) -> Result<IpAddr, String> {
 pub(super) fn token_file(node: &Node, needs_files: bool) -> Result<TokenFile, String> {
     let file = key::path_of_secret("token", node)?;
     if needs_files {
-        key::open_secret(&file).map_err(|error| format!("{error}{}", source::unreadable_hint(&file)))?;
+        key::open_secret(&file).map_err(|error| format!("{error}{}", source::unreadable_fix(&file)))?;
     }
     Ok(TokenFile(file))
 }

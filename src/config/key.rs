@@ -136,14 +136,14 @@ pub(super) fn read_secret(file: &Path) -> Result<String, String> {
 /// If the file cannot be read, is accessible to all users or is malformed. No error shows a key.
 pub fn read_key_file(file: &Path) -> Result<KeyFile, Vec<String>> {
     let shown = file.display();
-    let text = read_secret(file).map_err(|error| vec![format!("{error}{}", key_file_hint(file))])?;
+    let text = read_secret(file).map_err(|error| vec![format!("{error}{}", key_file_fix(file))])?;
     parse_key_file(&text).map_err(|errors| errors.into_iter().map(|error| format!("{shown}{error}")).collect())
 }
 
-/// Returns a hint to append to the error about a key file that cannot be read.
-fn key_file_hint(file: &Path) -> String {
+/// Returns a suggested fix to append to the error about a key file that cannot be read.
+fn key_file_fix(file: &Path) -> String {
     if !is_missing(file) {
-        return source::unreadable_hint(file).to_owned();
+        return source::unreadable_fix(file).to_owned();
     }
     format!(": scrimp keygen {} on the first balancer; other machines get their key from `scrimp join`", file.display())
 }
@@ -208,16 +208,16 @@ fn parse_cluster_keys(text: &str) -> Result<Vec<ClusterKey>, Vec<String>> {
 }
 
 fn parse_key(line: &str) -> Result<ClusterKey, String> {
-    const HINT: &str = "a key is 64 hex digits, as scrimp keygen prints";
+    const FIX: &str = "a key is 64 hex digits, as scrimp keygen prints";
     let count = line.chars().count();
     if count != KEY_DIGITS {
-        return Err(format!("{count} characters: {HINT}"));
+        return Err(format!("{count} characters: {FIX}"));
     }
 
     let key: Option<[u8; 32]> = from_hex(line).and_then(|bytes| bytes.try_into().ok());
-    let key = key.ok_or_else(|| format!("not all characters are hex digits: {HINT}"))?;
+    let key = key.ok_or_else(|| format!("not all characters are hex digits: {FIX}"))?;
     if key.iter().all(|byte| *byte == key[0]) {
-        return Err(format!("one repeated byte is not a secret: {HINT}"));
+        return Err(format!("one repeated byte is not a secret: {FIX}"));
     }
     Ok(ClusterKey(key))
 }

@@ -24,7 +24,7 @@ use super::app::policy;
 use super::error::SourcePosition;
 use super::key::is_missing;
 use super::section::{Section, unknown};
-use super::source::unreadable_hint;
+use super::source::unreadable_fix;
 use super::tree::{Node, Value, quote};
 use super::value;
 
@@ -223,7 +223,7 @@ fn html_file(node: &Node) -> Result<Arc<str>, String> {
         ErrorKind::FileTooLarge => {
             format!("{} has more than 64 KiB: put images and styles in other files", path.display())
         }
-        _ => format!("cannot read {}: {error}{}", path.display(), unreadable_hint(&path)),
+        _ => format!("cannot read {}: {error}{}", path.display(), unreadable_fix(&path)),
     })
 }
 
@@ -479,8 +479,8 @@ fn read_generate(
     let is_used = mode == Mode::Generate && needs_files;
     let template = section.take_or("template", TemplateSource::Nginx, |node| template(node, is_used));
     let target = if mode == Mode::Generate {
-        let hint = "the file to write, for example target = \"/etc/nginx/conf.d/scrimp.conf\"";
-        section.require("target", hint, value::path)
+        let fix = "the file to write, for example target = \"/etc/nginx/conf.d/scrimp.conf\"";
+        section.require("target", fix, value::path)
     } else {
         section.take("target", value::path)
     };
@@ -541,7 +541,7 @@ fn template(node: &Node, is_used: bool) -> Result<TemplateSource, String> {
             let path = value::path(node)?;
             if is_used {
                 paths::open(&path)
-                    .map_err(|error| format!("cannot read {}: {error}{}", path.display(), unreadable_hint(&path)))?;
+                    .map_err(|error| format!("cannot read {}: {error}{}", path.display(), unreadable_fix(&path)))?;
             }
             Ok(TemplateSource::File(path))
         }

@@ -4,7 +4,7 @@
 //! default. Lists (seeds, admin addresses, applications) are not merged: the first source that gives one replaces all
 //! others. The applications in the main file and in the `sites.d/` next to it count as one source.
 //!
-//! Reading continues after an error. [`ConfigErrors`] lists all errors, each with its source position and a hint how to
+//! Reading continues after an error. [`ConfigErrors`] lists all errors, each with its source position and a suggested fix how to
 //! fix it. The environment is passed in as an argument, so that tests can replace it.
 //!
 //! `args` defines the command line, and `source` finds the files. `tree` parses TOML and JSON, `section` and `value`
@@ -325,8 +325,8 @@ fn read(
         engine.is_none() && uses.is_empty() && !apps.is_empty() && apps.iter().all(|(_, app)| !app.backends.is_empty());
     let has_work = (has_apps && !has_only_lists) || program_tables.has_program_in_file() || takes_sites;
     if is_backend && is_full_check && is_fully_parsed && !has_work {
-        let hint = "use --app NAME:PORT, or [[app]] with name and port in the configuration file";
-        let message = format!("a backend without applications has nothing to offer: {hint}");
+        let fix = "use --app NAME:PORT, or [[app]] with name and port in the configuration file";
+        let message = format!("a backend without applications has nothing to offer: {fix}");
         config_errors.add(SourcePosition::nowhere(), message);
     }
 

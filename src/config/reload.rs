@@ -112,7 +112,7 @@ pub fn check_moves(
 pub fn check_deploy(site: &SiteName, apps: &[AppConfig], uses: &[Use], new: &Config) -> Result<(), String> {
     check_default_user(site, new)?;
 
-    let hint = format!("keep that, or run `scrimp delete {site}` first");
+    let fix = format!("keep that, or run `scrimp delete {site}` first");
     for AppConfig { app, program, .. } in &new.apps {
         let name = &app.name;
         if let Some(old) = apps.iter().find(|old| old.app.name == *name && old.program != *program) {
@@ -128,16 +128,13 @@ pub fn check_deploy(site: &SiteName, apps: &[AppConfig], uses: &[Use], new: &Con
 
             let owner =
                 old.program.as_ref().map_or_else(|| "no program".to_owned(), |name| format!("the program {name}"));
-            return Err(format!("application {name} has {owner} now: {hint}"));
+            return Err(format!("application {name} has {owner} now: {fix}"));
         }
 
         // Reject a route that moves to an application with another name: balancers would keep giving it to the old
         // application.
         if let Some(old) = apps.iter().find(|old| old.app.name != *name && crate::app::share_route(&old.app, app)) {
-            return Err(format!(
-                "application {name} has a route that belongs to the name {} now: {hint}",
-                old.app.name
-            ));
+            return Err(format!("application {name} has a route that belongs to the name {} now: {fix}", old.app.name));
         }
     }
 

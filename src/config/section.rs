@@ -26,8 +26,8 @@ impl<'n> Section<'n> {
         let entries = match node.value {
             Value::Table(entries) => entries,
             other => {
-                let hint = if matches!(other, Value::List(_)) { ": write one table, not a list of them" } else { "" };
-                config_errors.add(node.position.clone(), format!("expected a table, found {}{hint}", other.describe()));
+                let fix = if matches!(other, Value::List(_)) { ": write one table, not a list of them" } else { "" };
+                config_errors.add(node.position.clone(), format!("expected a table, found {}{fix}", other.describe()));
                 Vec::new()
             }
         };
@@ -132,15 +132,15 @@ impl<'n> Section<'n> {
         self.convert_or_record(key, overriding, convert)
     }
 
-    /// Takes the value of a required key. If it is missing, records an error with `hint`, which says what to write.
+    /// Takes the value of a required key. If it is missing, records an error with `fix`, which says what to write.
     pub(super) fn require<T>(
         &mut self,
         key: &'static str,
-        hint: &str,
+        fix: &str,
         convert: impl FnOnce(&Node) -> Result<T, String>,
     ) -> Option<T> {
         if !self.has(key) {
-            self.config_errors.add(self.position.clone(), format!("{key} is missing: {hint}"));
+            self.config_errors.add(self.position.clone(), format!("{key} is missing: {fix}"));
         }
         self.take(key, convert)
     }

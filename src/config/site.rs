@@ -69,7 +69,7 @@ impl SiteFile {
     pub fn read(name: &SiteName, path: PathBuf) -> Result<Self, String> {
         match source::read_text(&path) {
             Ok(text) => Ok(Self { name: name.clone(), path, text }),
-            Err(error) => Err(format!("cannot read {}: {error}{}", path.display(), source::unreadable_hint(&path))),
+            Err(error) => Err(format!("cannot read {}: {error}{}", path.display(), source::unreadable_fix(&path))),
         }
     }
 

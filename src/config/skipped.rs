@@ -229,7 +229,7 @@ pub(super) fn remaining(old: &Skipped, site: Option<&SiteName>, new: &Config, er
 ///
 /// Records an error if an application has one of these ports, or if there are too many.
 pub(super) fn hold_uses(config: &mut Config, config_errors: &ErrorCollector) {
-    const REMEDY: &str = "correct the skipped sites first";
+    const FIX: &str = "correct the skipped sites first";
 
     for held in &config.skipped.uses {
         let is_open = config.uses.iter().any(|other| other.address == held.address);
@@ -239,14 +239,14 @@ pub(super) fn hold_uses(config: &mut Config, config_errors: &ErrorCollector) {
 
         if let Some(rival) = config.apps.iter().find(|app| uses::listens_at(app, &held.address)) {
             let message =
-                format!("{} cannot have {}, which still leads to {}: {REMEDY}", rival.app.name, held.address, held.app);
+                format!("{} cannot have {}, which still leads to {}: {FIX}", rival.app.name, held.address, held.app);
             config_errors.add(position_of(config, rival.site.as_ref()), message);
         }
         config.uses.push(held.clone());
     }
 
     if config.uses.len() > USES_MAX {
-        let message = format!("a machine has at most {USES_MAX} of [[use]], with those of skipped sites: {REMEDY}");
+        let message = format!("a machine has at most {USES_MAX} of [[use]], with those of skipped sites: {FIX}");
         config_errors.add(SourcePosition::nowhere(), message);
     }
 }

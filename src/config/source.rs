@@ -147,7 +147,7 @@ pub(super) fn parse_file(
         Ok(text) => tree::parse(&file, &text, config_errors),
         Err(error) => {
             let position = SourcePosition::file(&file);
-            let message = format!("cannot read {}: {error}{}", path.display(), unreadable_hint(path));
+            let message = format!("cannot read {}: {error}{}", path.display(), unreadable_fix(path));
             config_errors.add(named.unwrap_or_else(|| position.clone()), message);
             Parsed { root: Node::empty(position), is_fully_parsed: false }
         }
@@ -180,8 +180,8 @@ fn is_visible_toml(path: &Path) -> bool {
     !is_hidden && path.extension().is_some_and(|extension| extension == "toml")
 }
 
-/// Returns a hint to append to the error about a file that cannot be read. It is empty if the cause is unknown.
-pub(super) fn unreadable_hint(path: &Path) -> &'static str {
+/// Returns a suggested fix to append to the error about a file that cannot be read. It is empty if the cause is unknown.
+pub(super) fn unreadable_fix(path: &Path) -> &'static str {
     match paths::open(path).map_err(|error| error.kind()) {
         Err(ErrorKind::NotFound) => ": check the path",
         Err(ErrorKind::PermissionDenied) => {

@@ -42,7 +42,7 @@ impl NameCache {
         };
         let names: BTreeSet<Hostname> = list.lines.iter().filter_map(name).collect();
         let failures = self.look_up(&names).await;
-        let mut remedy = (!failures.is_empty()).then(|| "check the spelling and the DNS".to_owned());
+        let mut fix = (!failures.is_empty()).then(|| "check the spelling and the DNS".to_owned());
 
         let mut lines = Vec::new();
         let mut refused = Vec::new();
@@ -58,8 +58,8 @@ impl NameCache {
                     continue;
                 };
 
-                let (reason, own_remedy) = refusal.into_parts();
-                remedy = own_remedy.or(remedy);
+                let (reason, own_fix) = refusal.into_parts();
+                fix = own_fix.or(fix);
                 let address = Line { priority: 0, weight: None, ..line };
                 refused.push(match &name {
                     None => format!("left out: {address} {reason}"),
@@ -74,7 +74,7 @@ impl NameCache {
         let summaries = [summary(&failures, "names fail"), summary(&refused, "addresses are refused")];
         let problems: Vec<String> =
             list.problem.iter().map(Failure::description).chain(summaries.into_iter().flatten()).collect();
-        List { lines, problem: (!problems.is_empty()).then(|| (problems.join("; "), remedy).into()) }
+        List { lines, problem: (!problems.is_empty()).then(|| (problems.join("; "), fix).into()) }
     }
 
     /// Resolves all `names` concurrently, and stores their addresses. Returns a message for each name that has failed.

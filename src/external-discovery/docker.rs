@@ -300,7 +300,7 @@ impl Container {
     ///
     /// # Errors
     /// If the label is inherited from the image, because the author of an image must not choose domains and ports. The
-    /// error includes a hint for the user.
+    /// error includes a suggested fix for the user.
     pub fn apps(&self) -> Result<impl Iterator<Item = &str>, Failure> {
         if self.is_label_inherited {
             return Err(Failure::new(
@@ -315,7 +315,7 @@ impl Container {
     /// `None` if the port is published at all addresses.
     ///
     /// # Errors
-    /// If the port is not published. The error includes a hint for the user.
+    /// If the port is not published. The error includes a suggested fix for the user.
     pub fn published_port(&self, port: Port, transport: Transport) -> Result<(Option<IpAddr>, Port), Failure> {
         if self.has_host_network {
             return Ok((None, port));

@@ -303,7 +303,7 @@ fn problems(results: &BTreeMap<SocketAddr, Reachability>, others: &[OtherBalance
             let what = if port == PORT.get() { format!("to {PATH}") } else { "on port 443".to_owned() };
             let message = format!("balancer {name} does not respond {what} at its public address {address}");
             let fix = format!("open TCP port {port} of {address}, or correct lb.public-addresses of {name}");
-            let problem = Problem::new(address, message).with_remedy(fix);
+            let problem = Problem::new(address, message).with_fix(fix);
             problems.push(problem.alerts_as(name).awaits(Awaited::Balancer(name.clone())));
         }
     }
@@ -316,7 +316,7 @@ fn floating_problem(socket: SocketAddr) -> Problem {
     let port = socket.port();
 
     Problem::new(address, format!("no balancer responds on port {port} of the floating IP {address}"))
-        .with_remedy("check where the provider routes it, and lb.bind and the firewall of that machine")
+        .with_fix("check where the provider routes it, and lb.bind and the firewall of that machine")
 }
 
 /// Probes port 80 or 443.

@@ -55,7 +55,7 @@ fn parse_line(line: &str) -> Option<NodeName> {
 
 fn no_standby_problem(name: &NodeName) -> Problem {
     Problem::new("lb.standby-timeout", format!("the site has no standby, because balancer {name} is gone or not ready"))
-        .with_remedy("start a second balancer, or set lb.standby-timeout = \"off\" and run `scrimp reload`")
+        .with_fix("start a second balancer, or set lb.standby-timeout = \"off\" and run `scrimp reload`")
         .awaits(Awaited::Balancer(name.clone()))
 }
 

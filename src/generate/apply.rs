@@ -578,33 +578,32 @@ impl Apply {
 
     fn not_running(&self) -> Error {
         let name = self.program.name();
-        let hint = format!("start it (systemctl start {}), and it will load the newest file", name.to_lowercase());
-        Error::NotRunning(Failure::new(format!("{name} is not running"), hint))
+        let fix = format!("start it (systemctl start {}), and it will load the newest file", name.to_lowercase());
+        Error::NotRunning(Failure::new(format!("{name} is not running"), fix))
     }
 
     /// Converts the error of a command into a message, with a suggested fix if one is known.
     fn explain(&self, error: &ProgramError) -> Failure {
         let is_haproxy = matches!(self.program, Program::Haproxy(_));
-        let (message, hint) = match error {
+        let (message, fix) = match error {
             ProgramError::Failed { command, status, output } => {
                 let output = if is_haproxy { haproxy::shorten(output) } else { nginx::shorten(output) };
-                let hint =
-                    if is_haproxy { haproxy::remedy(&output) } else { nginx::remedy(&output, &self.target.path) };
-                (ProgramError::Failed { command: command.clone(), status: *status, output }.to_string(), hint)
+                let fix = if is_haproxy { haproxy::fix(&output) } else { nginx::fix(&output, &self.target.path) };
+                (ProgramError::Failed { command: command.clone(), status: *status, output }.to_string(), fix)
             }
-            ProgramError::Missing(program) => (error.to_string(), Some(install_hint(program))),
+            ProgramError::Missing(program) => (error.to_string(), Some(install_fix(program))),
             _ => (error.to_string(), None),
         };
 
-        match hint {
-            Some(hint) => Failure::new(shorten(&message), hint),
+        match fix {
+            Some(fix) => Failure::new(shorten(&message), fix),
             None => shorten(&message).into(),
         }
     }
 }
 
 /// Returns the suggested fix for a check or reload command whose `program` does not exist.
-fn install_hint(program: &str) -> &'static str {
+fn install_fix(program: &str) -> &'static str {
     if is_nginx(program) {
         "nginx is not installed: apt-get install nginx (and libnginx-mod-stream for TCP and UDP applications)"
     } else if program == "haproxy" {

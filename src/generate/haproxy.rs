@@ -227,7 +227,7 @@ pub fn shorten(output: &str) -> String {
 }
 
 /// Fragments of HAProxy's error messages, each with the suggested fix.
-const HINTS: [(&str, &str); 4] = [
+const FIXES: [(&str, &str); 4] = [
     ("Cannot open configuration file", "set lb.generate.check to the files that your HAProxy loads"),
     ("unable to load", "check the paths under lb.certificate and lb.backend-tls, and that scrimp may read them"),
     ("No Private Key found", "the key must be next to the certificate, see deploy/docs/haproxy.md"),
@@ -236,8 +236,8 @@ const HINTS: [(&str, &str); 4] = [
 
 /// Returns the suggested fix for an error in HAProxy's `output`, if one is known.
 #[must_use]
-pub fn remedy(output: &str) -> Option<&'static str> {
-    HINTS.iter().find(|(fragment, _)| output.contains(fragment)).map(|(_, hint)| *hint)
+pub fn fix(output: &str) -> Option<&'static str> {
+    FIXES.iter().find(|(fragment, _)| output.contains(fragment)).map(|(_, fix)| *fix)
 }
 
 #[cfg(test)]

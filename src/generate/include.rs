@@ -67,7 +67,7 @@ pub fn check_include(dump: &str, target: &Path, block: Option<Block>) -> Result<
                 "nginx loads {} in its {name} block, but lb.generate.template writes a file for another block",
                 target.display()
             ),
-            fix_hint(target, block),
+            suggested_fix(target, block),
         )),
         None => Ok(()),
     }
@@ -76,12 +76,12 @@ pub fn check_include(dump: &str, target: &Path, block: Option<Block>) -> Result<
 fn not_loaded(target: &Path, main: &str, block: Option<Block>) -> Failure {
     Failure::new(
         format!("nginx does not load {}: no include in {main} reaches it", target.display()),
-        fix_hint(target, block),
+        suggested_fix(target, block),
     )
 }
 
 /// Returns the suggested fix for a `target` that nginx does not load in `block`.
-fn fix_hint(target: &Path, block: Option<Block>) -> String {
+fn suggested_fix(target: &Path, block: Option<Block>) -> String {
     let directory = target.parent().unwrap_or(target).display();
     match block {
         Some(Block::Stream) => "set lb.generate.target to /etc/nginx/stream.d/scrimp.conf, and add to nginx.conf, \

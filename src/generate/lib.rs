@@ -728,8 +728,8 @@ impl Run {
         // If the reload still fails, point the administrator to the ports that other programs use.
         if let Err(Error::Reload(error)) = &mut attempt.outcome {
             for port in self.ports_in_use(rejected::tcp_ports(pools)).await {
-                let earlier = error.remedy().map_or_default(|hint| format!("{hint}, and "));
-                *error = error.clone().with_remedy(format!("{earlier}check which program has port {port}"));
+                let earlier = error.fix().map_or_default(|fix| format!("{fix}, and "));
+                *error = error.clone().with_fix(format!("{earlier}check which program has port {port}"));
             }
         }
 

@@ -214,7 +214,7 @@ pub(crate) fn ignores_name_on(output: &str, port: Port) -> bool {
 }
 
 /// Fragments of nginx's error messages, each with the suggested fix.
-const HINTS: [(&str, &str); 15] = [
+const FIXES: [(&str, &str); 15] = [
     (
         "\"pid\" directive is duplicate",
         "remove the line pid /run/nginx.pid; from nginx.conf, so that lb.generate.check can specify another file: \
@@ -264,9 +264,9 @@ const HINTS: [(&str, &str); 15] = [
 
 /// Returns the suggested fix for an error in nginx's `output`, if one is known. `ours` is the file that scrimp writes.
 #[must_use]
-pub fn remedy(output: &str, ours: &Path) -> Option<&'static str> {
-    if let Some((_, hint)) = HINTS.iter().find(|(fragment, _)| output.contains(fragment)) {
-        return Some(hint);
+pub fn fix(output: &str, ours: &Path) -> Option<&'static str> {
+    if let Some((_, fix)) = FIXES.iter().find(|(fragment, _)| output.contains(fragment)) {
+        return Some(fix);
     }
 
     // nginx reports the path by which it has loaded a file, which can be a symbolic link.
@@ -323,13 +323,13 @@ mod tests {
     }
 
     #[test]
-    fn remedy_depends_on_the_broken_file() {
+    fn fix_depends_on_the_broken_file() {
         let ours = Path::new("/etc/nginx/conf.d/scrimp.conf");
         let output = "unknown directive \"x\" in /etc/nginx/";
 
-        assert!(remedy(&format!("{output}conf.d/scrimp.conf:2"), ours).unwrap().contains("correct the template"));
-        assert!(remedy(&format!("{output}mine.conf:2"), ours).unwrap().contains("own file is in order"));
-        assert_eq!(remedy("unknown error", ours), None);
+        assert!(fix(&format!("{output}conf.d/scrimp.conf:2"), ours).unwrap().contains("correct the template"));
+        assert!(fix(&format!("{output}mine.conf:2"), ours).unwrap().contains("own file is in order"));
+        assert_eq!(fix("unknown error", ours), None);
     }
 
     #[test]

@@ -272,7 +272,7 @@ pub(crate) fn missing_required_keys(source: &TemplateSource, missing: &BTreeSet<
     let required: Vec<String> =
         missing.iter().filter(|key| key.is_required).map(|key| format!("`{}`", key.name)).collect();
     (!required.is_empty())
-        .then(|| Failure::new(format!("the template does not apply {}", required.join(", ")), fix_hint(source)))
+        .then(|| Failure::new(format!("the template does not apply {}", required.join(", ")), suggested_fix(source)))
 }
 
 /// Returns the warning for an optional `key` of `app` that the template does not apply.
@@ -289,23 +289,20 @@ fn ignored_key(source: &TemplateSource, app: impl std::fmt::Display, key: &str) 
     if ["exact", "extensions", "methods"].contains(&key) {
         return Failure::new(
             format!("rules of application {app} with `{key}` are left out: the template does not apply it"),
-            fix_hint(source),
+            suggested_fix(source),
         );
     }
 
-    let hint = match key {
+    let fix = match key {
         // scrimp cannot close the connections itself, because nginx or HAProxy holds them.
         "drain-grace" => "set worker_shutdown_timeout in nginx or hard-stop-after in HAProxy",
-        _ => fix_hint(source),
+        _ => suggested_fix(source),
     };
-    Failure::new(
-        format!("the setting `{key}` of application {app} has no effect: the template does not apply it"),
-        hint,
-    )
+    Failure::new(format!("the setting `{key}` of application {app} has no effect: the template does not apply it"), fix)
 }
 
 /// Returns the general suggested fix for a setting that the template does not implement.
-fn fix_hint(source: &TemplateSource) -> &'static str {
+fn suggested_fix(source: &TemplateSource) -> &'static str {
     match source {
         TemplateSource::File(_) => {
             "use lb.mode = \"proxy\", or extend your template as nginx.md says, and only then its `applies:`"

@@ -148,8 +148,8 @@ async fn open(address: SocketAddr) -> TcpListener {
             }
             Err(error) => {
                 let message = format!("cannot listen at {address}, so {PATH} says not-ready: {error}");
-                let hint = format!("let no other program use port {} of this machine", address.port());
-                CANNOT_LISTEN.set([Problem::new(address, message).with_remedy(hint)]);
+                let fix = format!("let no other program use port {} of this machine", address.port());
+                CANNOT_LISTEN.set([Problem::new(address, message).with_fix(fix)]);
             }
         }
         sleep(RETRY).await;

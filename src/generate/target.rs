@@ -174,7 +174,7 @@ impl Target {
             let _ = fs::remove_file(&self.candidate);
             Error::Target(Failure::new(
                 format!("cannot write {}: {error}", self.candidate.display()),
-                self.fix_hint(&error),
+                self.suggested_fix(&error),
             ))
         })
     }
@@ -264,12 +264,12 @@ impl Target {
     fn failed(&self, operation: &str, error: &io::Error) -> Error {
         Error::Target(Failure::new(
             format!("cannot {operation} {}: {error}", self.path.display()),
-            self.fix_hint(error),
+            self.suggested_fix(error),
         ))
     }
 
     /// Returns the suggested fix for an I/O error in the target's directory.
-    fn fix_hint(&self, error: &io::Error) -> String {
+    fn suggested_fix(&self, error: &io::Error) -> String {
         let directory = self.directory.display();
         match error.kind() {
             ErrorKind::PermissionDenied => format!("let the user that scrimp runs as write to {directory}"),

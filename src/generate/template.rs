@@ -54,14 +54,14 @@ pub struct TemplateError {
     /// The description of the error.
     pub what: String,
     /// The suggested fix.
-    pub remedy: &'static str,
+    pub fix: &'static str,
 }
 
 impl TemplateError {
     pub(crate) fn failure(&self) -> Failure {
-        let Self { file, line, what, remedy } = self;
+        let Self { file, line, what, fix } = self;
         let line = line.map_or_default(|line| format!(", line {line}"));
-        Failure::new(format!("template {file}{line}: {what}"), *remedy)
+        Failure::new(format!("template {file}{line}: {what}"), *fix)
     }
 }
 
@@ -100,10 +100,9 @@ impl Template {
         match Declaration::parse(text) {
             Ok(declaration) => Ok(Self { tera, file, declaration }),
             Err(UnknownName { name, line }) => {
-                let remedy =
-                    "correct or remove it: the comment at the top of templates/nginx.conf.tera lists the names";
+                let fix = "correct or remove it: the comment at the top of templates/nginx.conf.tera lists the names";
                 let what = format!("`applies:` has the unknown name {name:?}");
-                Err(TemplateError { file, line: Some(line), what, remedy })
+                Err(TemplateError { file, line: Some(line), what, fix })
             }
         }
     }
@@ -177,13 +176,13 @@ impl Template {
         ))
     }
 
-    fn error(&self, what: &str, remedy: &'static str) -> TemplateError {
-        TemplateError { file: self.file.clone(), line: None, what: what.to_owned(), remedy }
+    fn error(&self, what: &str, fix: &'static str) -> TemplateError {
+        TemplateError { file: self.file.clone(), line: None, what: what.to_owned(), fix }
     }
 }
 
 fn read_source(path: &std::path::Path) -> Result<String, TemplateError> {
-    let error = |what: String, remedy| TemplateError { file: path.display().to_string(), line: None, what, remedy };
+    let error = |what: String, fix| TemplateError { file: path.display().to_string(), line: None, what, fix };
     let unreadable = |cause: std::io::Error| {
         error(
             format!("it cannot be read: {cause}"),
@@ -210,7 +209,7 @@ fn explain(file: &str, error: &tera::Error) -> TemplateError {
         file: file.to_owned(),
         line,
         what: what.replace(char::is_control, " "),
-        remedy: "the comment at the top of templates/nginx.conf.tera lists what a template can use",
+        fix: "the comment at the top of templates/nginx.conf.tera lists what a template can use",
     }
 }
 

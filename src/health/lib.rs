@@ -539,7 +539,7 @@ fn split(target: &Target, port: Port) -> (Target, Target) {
 /// responds to requests for them. Blocks on disk I/O.
 ///
 /// # Errors
-/// If there is such a script. The message contains its name and a hint.
+/// If there is such a script. The message contains its name and a suggested fix.
 pub fn check_php(directory: &Path, app: &App) -> Result<(), Failure> {
     /// Maximum number of directory entries to search for PHP scripts. Overlooking one is safe, because the file server
     /// never sends a script's source.
@@ -578,7 +578,7 @@ async fn check_directory(directory: &Path) -> Result<(), ProbeError> {
 
     let listed = tokio::task::spawn_blocking(list).await.unwrap_or_else(|panic| Err(panic.into()));
     listed.map_err(|error| {
-        let failure = Failure::of(&error).or_remedy("let scrimp's user read it");
+        let failure = Failure::of(&error).or_fix("let scrimp's user read it");
         ProbeError::failed(failure.context(format!("cannot read the directory {}", directory.display())))
     })
 }

@@ -127,9 +127,9 @@ pub(super) fn of_socket(target: &Target) -> Option<Location> {
 fn read_sockets(port: u16, is_udp: bool) -> Result<Vec<Socket>, ProbeError> {
     let sockets = if is_udp { procfs::udp_listeners(port) } else { sock_diag::tcp_listeners(port) };
     sockets.map_err(|error| {
-        let hint =
+        let fix =
             if descriptors::is_shortage(&error) { descriptors::RAISE_LIMIT } else { "set the application's `address`" };
-        ProbeError::failed(Failure::new(format!("cannot read the sockets in /proc/self/net: {error}"), hint))
+        ProbeError::failed(Failure::new(format!("cannot read the sockets in /proc/self/net: {error}"), fix))
     })
 }
 
@@ -217,12 +217,12 @@ impl Search {
 
         let tried_both = last.is_none() && !LOOPBACKS.contains(&address.ip());
         let tried = if tried_both { format!("{}:{port} or {address}", LOOPBACKS[0]) } else { address.to_string() };
-        let hint = if self.has_auto_port {
+        let fix = if self.has_auto_port {
             "make the program listen at the port in the variable PORT (with several applications: PORT_NAME)".to_owned()
         } else {
             format!("check that it runs, and that its port is {port}")
         };
-        Failure::new(format!("cannot connect to {tried}: connection refused"), hint)
+        Failure::new(format!("cannot connect to {tried}: connection refused"), fix)
     }
 
     /// Returns the uid that owns the socket that receives at `ip`, or `None` if there is no such socket.

@@ -263,10 +263,10 @@ pub enum Obstacle {
 }
 
 impl Obstacle {
-    /// Returns this obstacle as an error message, with a hint if the user can fix it.
+    /// Returns this obstacle as an error message, with a suggested fix if there is one.
     #[must_use]
     pub fn failure(&self) -> Failure {
-        let hint = match self {
+        let fix = match self {
             Self::NotOnInterface(address) => {
                 let bits = if address.is_ipv4() { 32 } else { 128 };
                 format!("run `ip addr add {address}/{bits} dev lo`, and make that permanent")
@@ -281,7 +281,7 @@ impl Obstacle {
                 return self.to_string().into();
             }
         };
-        Failure::new(self.to_string(), hint)
+        Failure::new(self.to_string(), fix)
     }
 }
 

@@ -97,12 +97,12 @@ impl SilenceCheck {
         self.silences.silent.iter().map(move |(name, Silence { address, .. })| {
             let Some(back) = others.iter().find(|other| other.name == *name && other.is_present()) else {
                 let text = format!("balancer {name} at {address} is silent and has not left");
-                let hint = if has_failover {
+                let fix = if has_failover {
                     "start it again or start a new balancer, while a ready balancer takes over its clients"
                 } else {
                     "start it again, or start a new balancer and remove its address from the DNS"
                 };
-                return Problem::new(name, text).with_remedy(hint);
+                return Problem::new(name, text).with_fix(fix);
             };
 
             let readiness = back.readiness().unwrap_or_default();
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn remedy_names_the_dns_only_without_failover() {
+    fn fix_names_the_dns_only_without_failover() {
         let mut bench = Bench::new();
         assert!(bench.see(&[silent()], 10).ends_with("remove its address from the DNS"));
         assert!(!bench.check.problems(&[silent()], true).next().unwrap().to_string().contains("DNS"));

@@ -142,13 +142,13 @@ pub fn validity(certificate: &CertificateDer<'_>) -> Option<(SystemTime, SystemT
     (from <= until).then_some((from, until))
 }
 
-/// The hint for a certificate that has expired or will soon.
+/// The suggested fix for a certificate that has expired or will soon.
 pub const RENEW: &str = "renew it";
 
 /// Number of days before its expiry from which a certificate is reported as a problem.
 const WARNING_DAYS: u64 = 14;
 
-/// Returns why clients reject the certificate in `path` at `now`, and a hint for the fix. Returns `None` if it is
+/// Returns why clients reject the certificate in `path` at `now`, and a suggested fix. Returns `None` if it is
 /// valid.
 #[must_use]
 pub fn validity_error(
@@ -162,8 +162,8 @@ pub fn validity_error(
     if now > until {
         Some((format!("the certificate {shown} expired on {}", date(until)), RENEW))
     } else if now < from {
-        let hint = "set this machine's clock, or use another certificate";
-        Some((format!("the certificate {shown} is not valid before {}", date(from)), hint))
+        let fix = "set this machine's clock, or use another certificate";
+        Some((format!("the certificate {shown} is not valid before {}", date(from)), fix))
     } else {
         None
     }

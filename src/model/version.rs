@@ -45,10 +45,10 @@ mod tests {
 
     #[test]
     fn mismatch_names_both_versions_and_the_older_machine() {
-        for (version, remedy) in [("0.1.0-rc.1", "upgrade web-1"), ("100.0.0", "upgrade this machine")] {
+        for (version, fix) in [("0.1.0-rc.1", "upgrade web-1"), ("100.0.0", "upgrade this machine")] {
             let failure = mismatch("web-1", Some(version));
             assert!(failure.description().contains(version) && failure.description().ends_with(VERSION));
-            assert_eq!(failure.remedy(), Some(remedy));
+            assert_eq!(failure.fix(), Some(fix));
         }
     }
 }

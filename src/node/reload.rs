@@ -197,14 +197,14 @@ impl Node {
         is_unedited.then_some(saved)
     }
 
-    /// Adds a hint to the `errors` of a site if the files on disk have pending edits. The site may then conflict with
+    /// Adds a suggested fix to the `errors` of a site if the files on disk have pending edits. The site may then conflict with
     /// settings that the user no longer sees in these files.
     pub(super) fn explain_site_errors(&self, errors: &ConfigErrors, read_config: &ReadConfig) -> Failure {
-        let hint = match self.read_unedited(read_config) {
+        let fix = match self.read_unedited(read_config) {
             Some(_) => "",
             None => "\nThis node runs the other files as it last read them: `scrimp reload` applies edits.",
         };
-        format!("{errors}{hint}").into()
+        format!("{errors}{fix}").into()
     }
 
     /// Returns the names of up to 20 active members that have none of these cluster keys, and so would be cut off by a

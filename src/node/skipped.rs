@@ -13,7 +13,7 @@ pub(crate) fn update(config: &Config, offering: &Offering) {
     let problems = config.skipped.files.iter().map(|(file, errors)| {
         let errors: Vec<String> = errors.iter().map(ConfigError::to_string).collect();
         let text = format!("the site in {} is not served: {}", file.display(), errors.join("; "));
-        Problem::new(file.display(), text).with_remedy("correct the errors, then run `scrimp reload`")
+        Problem::new(file.display(), text).with_fix("correct the errors, then run `scrimp reload`")
     });
     SKIPPED_SITE.set(problems);
 

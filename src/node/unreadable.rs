@@ -28,5 +28,5 @@ fn problem((file, copy): (PathBuf, PathBuf)) -> Problem {
     let file = file.display();
     let copy = copy.display();
     Problem::new(&copy, format!("{file} was unreadable: all or a part of it is damaged, or {NEWER}{format}"))
-        .with_remedy(format!("see guides/upgrade.md, and then delete {copy}, which has its bytes"))
+        .with_fix(format!("see guides/upgrade.md, and then delete {copy}, which has its bytes"))
 }

@@ -90,12 +90,12 @@ impl Executable {
             }
             Err(error) => {
                 let problem = format!("{path} could not replace this process, which keeps running: {error:#}");
-                let remedy = format!(
+                let fix = format!(
                     "correct the cause and run `scrimp reload`, or install {VERSION} again, before a reboot starts that program"
                 );
-                let failed = Problem::new(&path, &problem).with_remedy(&remedy);
+                let failed = Problem::new(&path, &problem).with_fix(&fix);
                 FAILED.set([failed.logged_again_with_text()]);
-                (Err(format!("{problem}\nWhat to do: {remedy}").into()), None)
+                (Err(format!("{problem}\nWhat to do: {fix}").into()), None)
             }
         };
 
@@ -111,12 +111,12 @@ impl Executable {
         identity(&self.0).is_some_and(|found| Some(found) != identity(Path::new("/proc/self/exe")))
     }
 
-    /// Returns a hint that tells the user how to upgrade if the binary on disk differs from the running one, or else an
+    /// Returns a suggested fix that tells the user how to upgrade if the binary on disk differs from the running one, or else an
     /// empty string.
     pub(super) fn note(&self) -> String {
         if self.is_replaced() {
-            let remedy = if has_service_manager() { "run `scrimp reload` again" } else { "send this node USR2" };
-            format!("; {} is a new binary: {remedy} to upgrade without downtime", self.0.display())
+            let fix = if has_service_manager() { "run `scrimp reload` again" } else { "send this node USR2" };
+            format!("; {} is a new binary: {fix} to upgrade without downtime", self.0.display())
         } else {
             String::new()
         }

@@ -79,7 +79,7 @@ async fn react(
 
 fn source_problem(error: &Failure) -> Problem {
     Problem::new("node.notices", error.context("no notice can arrive before this machine stops"))
-        .with_remedy("correct that, or set node.notices to off")
+        .with_fix("correct that, or set node.notices to off")
 }
 
 /// Returns how long this machine has been suspended since it booted.

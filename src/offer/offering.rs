@@ -57,7 +57,7 @@ pub const NO_PROGRAM: &str = "this node runs no program that it could restart: u
     the command that restarts yours, or let scrimp start it, with [[program]] in its configuration";
 
 /// The advice for a new program that still runs at the deadline, but has not passed its health check.
-pub const SLOW_START_HINT: &str =
+pub const SLOW_START_FIX: &str =
     "The program was still running: if it starts slowly, give `scrimp deploy` or `scrimp restart` a longer --deadline";
 
 /// Capacity of the channel for drain and restart requests.
@@ -442,7 +442,7 @@ impl Offering {
         let name = unready.map_or_else(String::new, |report| report.app.name.to_string());
         let reason = unready.and_then(|report| report.reason.clone());
         let reason = reason.unwrap_or_else(|| "its health check has not finished".into());
-        Err(format!("{name} does not respond within {limit:?}: {reason}. {SLOW_START_HINT}").into())
+        Err(format!("{name} does not respond within {limit:?}: {reason}. {SLOW_START_FIX}").into())
     }
 
     /// Moves the applications to the ports that they have in `to`, and drains them at their current ports. Returns the

@@ -29,13 +29,13 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout_at};
 
 use crate::files::start_trial_server;
-use crate::offering::{Offering, SLOW_START_HINT};
+use crate::offering::{Offering, SLOW_START_FIX};
 
 /// Maximum number of pages that are requested at the same time.
 const PARALLEL_PAGES: usize = 8;
 
-const HINT: &str = "If that change is intended, set another page in `smoke-test`";
-const HTTPS_HINT: &str =
+const FIX: &str = "If that change is intended, set another page in `smoke-test`";
+const HTTPS_FIX: &str =
     "Give the host a certificate first. If a proxy in front of the balancers serves HTTPS, set lb.trusted-proxies";
 
 /// Where each application of one version listens. `None` for one that should run, but does not listen.
@@ -259,18 +259,18 @@ impl SmokeRun {
         let noun = page.noun();
         let description = page.describe(&failure, &address);
         let is_starting = matches!(failure, PageResult::Status(503, _) | PageResult::TimedOut(_));
-        let hint = match failure {
-            PageResult::MissingHttps => HTTPS_HINT.to_owned(),
-            _ if is_starting && page.is_of_program => format!("{SLOW_START_HINT}. {HINT}"),
-            _ => HINT.to_owned(),
+        let fix = match failure {
+            PageResult::MissingHttps => HTTPS_FIX.to_owned(),
+            _ if is_starting && page.is_of_program => format!("{SLOW_START_FIX}. {FIX}"),
+            _ => FIX.to_owned(),
         };
         let has_reference = !matches!(reference, PageResult::NotSent(_));
         match trial.record_result(reference, Instant::now()) {
             SmokeStep::Refused(_) if old_serves => {
-                Err(format!("{description}. The old {noun} passes, and keeps serving. {hint}").into())
+                Err(format!("{description}. The old {noun} passes, and keeps serving. {fix}").into())
             }
             SmokeStep::Refused(_) => {
-                Err(format!("{description}. The old {noun} has passed before the deploy. {hint}").into())
+                Err(format!("{description}. The old {noun} has passed before the deploy. {fix}").into())
             }
             SmokeStep::NoWorse(_) if page.is_asset_directory && matches!(failure, PageResult::Status(404, _)) => {
                 Ok(Finding::Passed)
@@ -283,7 +283,7 @@ impl SmokeRun {
                 // get its certificate later.
                 let may_be_harmless = matches!(failure, PageResult::Status(..500, _) | PageResult::MissingHttps);
                 if !may_be_harmless && replacement != Replacement::RestartAlongside {
-                    return Err(format!("{description}. {hint}").into());
+                    return Err(format!("{description}. {fix}").into());
                 }
 
                 let is_new_page = page.comparison.old.is_none() && !self.old.apps.is_empty();

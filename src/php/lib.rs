@@ -60,7 +60,7 @@ pub enum Error {
 }
 
 /// Writes a line to the program's log.
-fn print_hint(line: &str) {
+fn print_fix(line: &str) {
     scrimp_report::log::print_error(format_args!("scrimp php: {line}"));
 }
 

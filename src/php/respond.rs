@@ -17,7 +17,7 @@ use scrimp_report::log::{self, Limiter};
 
 use crate::fastcgi::{self, Client, Output};
 use crate::root::{DocumentRoot, Script, Target};
-use crate::{cgi, print_hint};
+use crate::{cgi, print_fix};
 
 /// Minimum time between two log lines about failed requests.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -89,7 +89,7 @@ impl Site {
     /// Logs `line`, unless another one was logged within [`LOG_INTERVAL`].
     fn warn(&self, line: fmt::Arguments<'_>) {
         if self.warnings.lock().pass("request", Instant::now()).is_some() {
-            print_hint(&log::escape(&line.to_string()));
+            print_fix(&log::escape(&line.to_string()));
         }
     }
 }

@@ -17,7 +17,7 @@ use scrimp_files::htaccess::{self, Candidate};
 use scrimp_files::{OnceLog, OpenedFile, is_hidden};
 use scrimp_sys::paths::{Purpose, Resolved, is_refusal};
 
-use crate::print_hint;
+use crate::print_fix;
 
 /// The front controller: the script that handles each path that matches no file.
 const INDEX: &str = "/index.php";
@@ -73,9 +73,9 @@ pub(crate) struct Script {
 impl DocumentRoot {
     /// Resolves and checks the directory. An error message says how to fix the problem.
     pub(crate) fn new(given: &Path, scripts: &[String], has_path_info: bool) -> Result<Self, String> {
-        const HINT: &str = "specify the directory with the index.php of your site, such as public";
+        const FIX: &str = "specify the directory with the index.php of your site, such as public";
 
-        let cannot_open = |error: io::Error| format!("cannot open {}: {error}: {HINT}", given.display());
+        let cannot_open = |error: io::Error| format!("cannot open {}: {error}: {FIX}", given.display());
         let directory = given.canonicalize().map_err(cannot_open)?;
         check_is_no_release(&directory)?;
 
@@ -89,8 +89,8 @@ impl DocumentRoot {
             purpose,
             scripts: Vec::new(),
             has_path_info,
-            protections: OnceLog::new(print_hint),
-            refusals: OnceLog::new(print_hint),
+            protections: OnceLog::new(print_fix),
+            refusals: OnceLog::new(print_fix),
         };
 
         for path in scripts {
@@ -115,13 +115,13 @@ impl DocumentRoot {
         }
 
         if htaccess::is_closed(&root.directory, purpose, &root.protections) {
-            return Err(format!("the .htaccess of {} closes the whole site: {HINT}", root.directory.display()));
+            return Err(format!("the .htaccess of {} closes the whole site: {FIX}", root.directory.display()));
         }
 
         match root.file(INDEX, &[], None) {
             Ok(Some(Target::Script(script))) if File::open(&script.file).is_ok() => Ok(root),
             Ok(None) if root.join(STATIC_INDEX).is_file() => Ok(root),
-            Ok(None) => Err(format!("{} has no index.php: {HINT}", root.directory.display())),
+            Ok(None) => Err(format!("{} has no index.php: {FIX}", root.directory.display())),
             _ => Err(format!(
                 "{}{INDEX} cannot run: make it a regular file that this user can read",
                 root.directory.display()
@@ -286,7 +286,7 @@ impl DocumentRoot {
 
     /// Returns why `script` may not run, with the flag that allows it. Returns `None` if it may run.
     fn refusal(&self, script: &Script) -> Option<String> {
-        // A visitor may have chosen the name of an upload, and the user may paste the hint into a shell.
+        // A visitor may have chosen the name of an upload, and the user may paste the suggested fix into a shell.
         let name = shlex::try_quote(&script.name).unwrap_or_default();
 
         if !script.file.starts_with(&self.directory) {

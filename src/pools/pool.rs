@@ -124,7 +124,7 @@ use scrimp_model::ready_path::Identity;
 use scrimp_model::share::Owner;
 use scrimp_model::tunnel::{INTERNAL_LISTEN, LocalApps, is_internal};
 pub use snapshot::{MissingPool, Snapshot};
-pub use verdicts::UPGRADE_HINT;
+pub use verdicts::UPGRADE_FIX;
 use verdicts::Verdicts;
 pub use workers::{KnownWorkers, WorkerFate};
 
@@ -344,8 +344,8 @@ pub struct Refused {
     pub app: AppName,
     /// The reason, as text for the user.
     pub reason: String,
-    /// How to fix the cause, as a hint for the user.
-    pub remedy: &'static str,
+    /// The suggested fix.
+    pub fix: &'static str,
 }
 
 /// All routes that this balancer can serve now, and all endpoints.

@@ -53,8 +53,8 @@ pub(crate) struct Api {
     pub(crate) endpoint: Endpoint,
     client: Client,
     pub(crate) pace: Pace,
-    /// The hint that the user gets when this API rejects a request.
-    rejection_hint: &'static str,
+    /// The suggested fix that the user gets when this API rejects a request.
+    rejection_fix: &'static str,
 }
 
 impl fmt::Display for Api {
@@ -64,9 +64,9 @@ impl fmt::Display for Api {
 }
 
 impl Api {
-    pub(crate) fn new(provider: &'static str, endpoint: Endpoint, rejection_hint: &'static str) -> Self {
+    pub(crate) fn new(provider: &'static str, endpoint: Endpoint, rejection_fix: &'static str) -> Self {
         let client = Client::new(&Route::Environment, &Trust::system(), Some(TIMEOUT));
-        Self { provider, endpoint, client, pace: Pace::default(), rejection_hint }
+        Self { provider, endpoint, client, pace: Pace::default(), rejection_fix }
     }
 
     /// Sends a request, and reads the whole response. With `may_repeat`, the request is [`hedged`], and is retried once
@@ -94,7 +94,7 @@ impl Api {
 
     fn no_response(&self, reason: &str) -> ProviderError {
         self.error(ErrorKind::Unavailable, &format!("does not respond: {reason}"))
-            .with_remedy("check this machine's network and the provider's status page")
+            .with_fix("check this machine's network and the provider's status page")
     }
 
     /// Returns an error whose message is the name and URL of this API, followed by `fault`.
@@ -105,18 +105,18 @@ impl Api {
     /// Returns the error for a response that cannot be parsed. `quoted` is its text, from [`quote`].
     pub(crate) fn malformed(&self, quoted: &str) -> ProviderError {
         self.error(ErrorKind::Unavailable, &format!("has sent a malformed response ({quoted})"))
-            .with_remedy("check that URL and the provider's status page")
+            .with_fix("check that URL and the provider's status page")
     }
 
     /// Returns the error for a rate limit. `detail` describes the response, as [`status_and`] does.
     pub(crate) fn rate_limited(&self, wait: Option<Duration>, detail: &str) -> ProviderError {
         self.error(ErrorKind::RateLimited(wait), &format!("refuses calls because of its rate limit ({detail})"))
-            .with_remedy("find the other programs that call this API for the same account")
+            .with_fix("find the other programs that call this API for the same account")
     }
 
     /// Returns the error for a request that the provider will refuse again. `detail` describes the response.
     pub(crate) fn rejection(&self, detail: &str) -> ProviderError {
-        self.error(ErrorKind::Refused, &format!("refuses a request ({detail})")).with_remedy(self.rejection_hint)
+        self.error(ErrorKind::Refused, &format!("refuses a request ({detail})")).with_fix(self.rejection_fix)
     }
 
     /// Converts an error response by the usual meaning of its HTTP status. `quoted` is the provider's own text, from

@@ -59,7 +59,7 @@ impl Signer {
         // The SDK's errors are not shown, because they may quote a file with credentials.
         self.last.lock().clone().ok_or_else(|| {
             ProviderError::new(ErrorKind::Refused, "this machine has no credentials for AWS")
-                .with_remedy("give the instance an IAM role, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+                .with_fix("give the instance an IAM role, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
         })
     }
 
@@ -77,7 +77,7 @@ impl Signer {
         let credentials = self.credentials(region).await?;
         add_signature(request, &credentials, service, region, SystemTime::now()).ok_or_else(|| {
             ProviderError::new(ErrorKind::Refused, "the credentials for AWS are malformed")
-                .with_remedy("check AWS_ACCESS_KEY_ID, AWS_SESSION_TOKEN and the AWS profile")
+                .with_fix("check AWS_ACCESS_KEY_ID, AWS_SESSION_TOKEN and the AWS profile")
         })?;
         Ok(credentials)
     }

@@ -23,8 +23,8 @@ use crate::api::quote;
 use crate::pace::Pace;
 use crate::{Endpoint, ErrorKind, Program, ProviderError, TokenFile};
 
-/// The hint that the user gets when a DNS provider's API rejects a request.
-const REJECTION_HINT: &str = "check [lb.dns], and the records of the name at the provider";
+/// The suggested fix that the user gets when a DNS provider's API rejects a request.
+const REJECTION_FIX: &str = "check [lb.dns], and the records of the name at the provider";
 
 /// Maximum number of names whose zone is cached.
 const ZONES_MAX: usize = 256;
@@ -205,7 +205,7 @@ impl RecordSet {
             let message =
                 format!("the provider lists {} among the {self}, which is not an address", quote(text.as_bytes(), &[]));
             ProviderError::new(ErrorKind::Unavailable, message)
-                .with_remedy("make sure that the name is not a CNAME, and that each value is one address")
+                .with_fix("make sure that the name is not a CNAME, and that each value is one address")
         })
     }
 }
@@ -437,7 +437,7 @@ impl Dns {
                 let fault = if is_added { "does not list an added value" } else { "still lists a removed value" };
                 let message = format!("{} {fault} among the {set}", self.settings.describe());
                 let error = ProviderError::new(ErrorKind::Refused, message);
-                return Err(error.with_remedy("check these records at the provider, or choose another lb.dns.provider"));
+                return Err(error.with_fix("check these records at the provider, or choose another lb.dns.provider"));
             }
 
             sleep(READ_BACK_INTERVAL).await;
@@ -455,15 +455,15 @@ impl Dns {
         outcome.map_err(|limit| server.unavailable(&format!("does not respond within {} s", limit.as_secs())))?
     }
 
-    /// Returns the zone that contains `set`, or an error with a hint if the provider has none.
+    /// Returns the zone that contains `set`, or an error with a suggested fix if the provider has none.
     async fn zone_of(&self, set: &RecordSet) -> Result<Zone, ProviderError> {
         self.find_zone(&self.zone_key(set)).await?.ok_or_else(|| {
-            let hint = match self.client {
+            let fix = match self.client {
                 Client::Rfc2136(_) => "check the name, and set lb.dns.endpoint to the primary name server of its zone",
                 _ => "check the name, and that the credentials give access to its zone",
             };
             let message = format!("{} has no zone for {}", self.settings.describe(), set.host());
-            ProviderError::new(ErrorKind::Refused, message).with_remedy(hint)
+            ProviderError::new(ErrorKind::Refused, message).with_fix(fix)
         })
     }
 
@@ -551,11 +551,11 @@ fn conflict(set: &RecordSet) -> ProviderError {
 }
 
 fn cname_error(set: &RecordSet) -> ProviderError {
-    let hint = if set.has_addresses() {
+    let fix = if set.has_addresses() {
         "remove the CNAME record, or list its target in lb.dns.names"
     } else {
         "remove the CNAME record"
     };
     let message = format!("{} is a CNAME, so it can have no {} records", set.name(), set.record_type());
-    ProviderError::new(ErrorKind::Refused, message).with_remedy(hint)
+    ProviderError::new(ErrorKind::Refused, message).with_fix(fix)
 }

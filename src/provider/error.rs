@@ -10,8 +10,8 @@ pub struct ProviderError {
     pub kind: ErrorKind,
     /// A one-line description of what went wrong, and where.
     pub message: String,
-    /// A hint on how the user can fix the failure, if there is one.
-    pub remedy: Option<String>,
+    /// A suggested fix, if there is one.
+    pub fix: Option<String>,
 }
 
 /// The class of a [`ProviderError`].
@@ -30,15 +30,15 @@ pub enum ErrorKind {
 }
 
 impl ProviderError {
-    /// Creates an error without a hint for the user.
+    /// Creates an error without a suggested fix for the user.
     #[must_use]
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), remedy: None }
+        Self { kind, message: message.into(), fix: None }
     }
 
-    /// Adds a hint on how the user can fix the failure.
+    /// Adds a suggested fix.
     #[must_use]
-    pub fn with_remedy(self, remedy: impl Into<String>) -> Self {
-        Self { remedy: Some(remedy.into()), ..self }
+    pub fn with_fix(self, fix: impl Into<String>) -> Self {
+        Self { fix: Some(fix.into()), ..self }
     }
 }

@@ -216,7 +216,7 @@ async fn printed_holder(program: &Program, address: &str) -> Result<Option<Holde
     if !is_one_name {
         return Err(program
             .failure(&arguments, "has printed something other than one name")
-            .with_remedy("let it print only the name of the node that has the address, or nothing"));
+            .with_fix("let it print only the name of the node that has the address, or nothing"));
     }
 
     Ok((!name.is_empty()).then(|| Holder { machine: MachineId(name.to_owned()), address: None }))

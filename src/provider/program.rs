@@ -51,7 +51,7 @@ impl Program {
 
         let output = capture(command.args(arguments), TIMEOUT, OUTPUT_BYTES_MAX + 1).await.map_err(|error| {
             ProviderError::new(ErrorKind::Refused, format!("the program {path} cannot be started: {error}"))
-                .with_remedy("check its path and its first line, and that scrimp's user may execute it")
+                .with_fix("check its path and its first line, and that scrimp's user may execute it")
         })?;
 
         let failure = |fault: String| self.failure(arguments, &fault);
@@ -73,7 +73,7 @@ impl Program {
         let path = self.0.to_string_lossy();
         let words: Vec<String> = [&*path].iter().chain(arguments).copied().map(shell_word).collect();
         ProviderError::new(ErrorKind::Unavailable, format!("`{}` {fault}", words.join(" ")))
-            .with_remedy("run this command by hand, as scrimp's user, to see its output")
+            .with_fix("run this command by hand, as scrimp's user, to see its output")
     }
 }
 

@@ -35,6 +35,6 @@ impl TokenFile {
     pub(crate) fn refusal(&self, fault: &str) -> ProviderError {
         let file = self.0.display();
         ProviderError::new(ErrorKind::Refused, format!("the token in {file} {fault}"))
-            .with_remedy(format!("put a valid token with write access into the first line of {file}"))
+            .with_fix(format!("put a valid token with write access into the first line of {file}"))
     }
 }

@@ -79,7 +79,7 @@ pub(super) enum ListenError {
     NoSuchFamily,
     /// The port is in use. [`explain_taken`] finds out by which program.
     Taken,
-    /// Any other error, with its reason and a hint for the user.
+    /// Any other error, with its reason and a suggested fix for the user.
     Failed(Failure),
 }
 
@@ -228,7 +228,7 @@ fn set_udp_options(socket: &Socket, address: SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
-/// Reports which program is using a port, with a hint for the user. This is slow: it searches the file descriptors of
+/// Reports which program is using a port, with a suggested fix for the user. This is slow: it searches the file descriptors of
 /// all processes.
 pub(super) fn explain_taken(address: SocketAddr, protocol: IpProtocol) -> Failure {
     let port = address.port();
@@ -258,7 +258,7 @@ pub(super) fn explain_taken(address: SocketAddr, protocol: IpProtocol) -> Failur
     }
 }
 
-/// Classifies the error of opening a port at `address`, and adds a hint for the user where one is known.
+/// Classifies the error of opening a port at `address`, and adds a suggested fix for the user where one is known.
 fn explain(address: SocketAddr, error: &io::Error) -> ListenError {
     use rustix::io::Errno;
 
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn listen_errors_name_the_remedy() {
+    fn listen_errors_name_the_fix() {
         let address: SocketAddr = "0.0.0.0:1".parse().unwrap();
         let reason = |errno: rustix::io::Errno| match explain(address, &errno.into()) {
             ListenError::Failed(reason) => reason,

@@ -132,7 +132,7 @@ fn report(topic: Topic, refused: &Refusals, roster: &Roster) {
 
         if member.version.as_ref().is_some_and(|version| version.as_str() == VERSION) {
             return Some(
-                Problem::new(name, text).with_remedy("check the network between the balancers, and run the same build"),
+                Problem::new(name, text).with_fix("check the network between the balancers, and run the same build"),
             );
         }
         Some(Problem::new(name, mismatch(name, member.version.as_ref()).context(text)))

@@ -131,7 +131,7 @@ impl Ledger {
             };
             FULL.set(removals.lists().filter(|(_, names)| is_full(names)).map(|(key, _)| {
                 let text = format!("the list of removals of cluster key {key} is full, so that key may be stolen");
-                Problem::new(key, text).with_remedy("replace the cluster key, which starts a new list")
+                Problem::new(key, text).with_fix("replace the cluster key, which starts a new list")
             }));
 
             tokio::select! {

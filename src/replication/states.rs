@@ -142,7 +142,7 @@ fn offer(state: &BalancerState, documents: &watch::Sender<Arc<Documents>>) -> Op
     let json = state.to_json();
     if json.len() > DOCUMENT_BYTES_MAX {
         let text = format!("this balancer cannot share its state, which exceeds {DOCUMENT_BYTES_MAX} bytes");
-        return Some(Problem::new("this balancer", text).with_remedy("please report this bug in scrimp"));
+        return Some(Problem::new("this balancer", text).with_fix("please report this bug in scrimp"));
     }
 
     let mut next = Documents::default();
@@ -157,6 +157,6 @@ fn fetch_problem(OtherBalancer { name, address, .. }: &OtherBalancer, fetched: &
     }
 
     let text = format!("cannot fetch the state of balancer {name} at {address}: {}", fetched.error);
-    let hint = format!("allow TCP port {} between the balancers", address.port());
-    Some(Problem::new(name, text).with_remedy(hint))
+    let fix = format!("allow TCP port {} between the balancers", address.port());
+    Some(Problem::new(name, text).with_fix(fix))
 }

@@ -166,9 +166,9 @@ impl Store {
         let problem = Problem::new(&name, error.context(format!("cannot keep {document} in {name}")));
 
         match self {
-            // A seed store's error already has a remedy (a hint on how to fix it), so add none.
+            // A seed store's error already has a suggested fix, so add none.
             Self::Collection { .. } => problem,
-            Self::File(_) => problem.with_remedy("let scrimp write there, or set STATE_DIRECTORY"),
+            Self::File(_) => problem.with_fix("let scrimp write there, or set STATE_DIRECTORY"),
         }
     }
 }
@@ -354,8 +354,8 @@ impl<D: Document> Keeper<D> {
                     let Err(reason) = merge(&object) else { continue };
 
                     let path = format!("clusters/{cluster}/{}/{name}.json in {url}", collection.directory());
-                    let hint = "upgrade this machine, or follow guides/upgrade.md before you delete the object";
-                    unreadable.push(Problem::new(&path, format!("{path} is unreadable: {reason}")).with_remedy(hint));
+                    let fix = "upgrade this machine, or follow guides/upgrade.md before you delete the object";
+                    unreadable.push(Problem::new(&path, format!("{path} is unreadable: {reason}")).with_fix(fix));
 
                     content = Stored::Unreadable(reason);
                     if name == *node {

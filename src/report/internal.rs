@@ -48,7 +48,7 @@ impl UseReport {
     #[must_use]
     pub fn problem(&self) -> Option<Problem> {
         let Self { app, node, state } = self;
-        let (text, hint) = match state {
+        let (text, fix) = match state {
             Availability::Ready | Availability::Stopping => return None,
             Availability::Failing | Availability::NotReady => (
                 format!("{app} is not ready, so connections to it are refused"),
@@ -73,6 +73,6 @@ impl UseReport {
             Availability::NotAllowed => Problem::new(node, text).awaits(Awaited::Backend(node.clone())),
             _ => Problem::new(app, text).alerts_as(format_args!("application {app}")),
         };
-        Some(problem.with_remedy(hint))
+        Some(problem.with_fix(fix))
     }
 }

@@ -622,14 +622,14 @@ pub enum OfferProblem {
     NoLoginServer(AppName, scrimp_model::name::Hostname),
 }
 
-/// A [`Failure`] in the form in which it is sent to another machine: its description and its hint.
+/// A [`Failure`] in the form in which it is sent to another machine: its description and its suggested fix.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RemoteFailure(Remark, Option<Remark>);
 
 impl<T: Into<Failure>> From<T> for RemoteFailure {
     fn from(failure: T) -> Self {
-        let (text, hint) = failure.into().into_parts();
-        Self(text.into(), hint.map(Into::into))
+        let (text, fix) = failure.into().into_parts();
+        Self(text.into(), fix.map(Into::into))
     }
 }
 
@@ -644,7 +644,7 @@ impl RemoteFailure {
 }
 
 impl OfferProblem {
-    /// Returns the message, with a hint if there is one.
+    /// Returns the message, with a suggested fix if there is one.
     #[must_use]
     pub fn failure(&self) -> Failure {
         match self {
@@ -707,7 +707,7 @@ pub fn list_names(mut names: impl Iterator<Item = impl fmt::Display>) -> String 
     }
 }
 
-/// Joins the descriptions of failures into one failure, with the first hint. Returns `None` if `errors` is empty.
+/// Joins the descriptions of failures into one failure, with the first suggested fix. Returns `None` if `errors` is empty.
 #[must_use]
 pub fn list_errors(errors: &[Failure]) -> Option<Failure> {
     if errors.is_empty() {
@@ -715,8 +715,8 @@ pub fn list_errors(errors: &[Failure]) -> Option<Failure> {
     }
 
     let text = Vec::from_iter(errors.iter().map(Failure::description)).join("; ");
-    let hint = errors.iter().find_map(Failure::remedy).map(str::to_owned);
-    Some((text, hint).into())
+    let fix = errors.iter().find_map(Failure::fix).map(str::to_owned);
+    Some((text, fix).into())
 }
 
 /// A message for users that may come from another machine. Control characters are replaced by spaces, and it is
@@ -858,13 +858,13 @@ pub struct CertificateReport {
     /// Why clients reject the certificate now or soon, or why a restart would fail. Set it with
     /// [`CertificateReport::set_problem`].
     pub problem: Option<String>,
-    /// A hint on how to fix the problem.
+    /// A suggested fix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fix: Option<String>,
 }
 
 impl CertificateReport {
-    /// Sets the certificate's problem and a hint on how to fix it. Also changes the state `Waiting` to `Failed`, and
+    /// Sets the certificate's problem and a suggested fix. Also changes the state `Waiting` to `Failed`, and
     /// `Issued` to `Overdue`.
     pub fn set_problem(&mut self, text: String, fix: Option<String>) {
         self.problem = Some(text);
@@ -884,7 +884,7 @@ impl CertificateReport {
         let subject = if self.state == CertificateState::File { self.file.clone() } else { self.names.join(", ") };
         let problem = Problem::new(subject, self.problem.as_ref()?);
         Some(match &self.fix {
-            Some(fix) => problem.with_remedy(fix),
+            Some(fix) => problem.with_fix(fix),
             None => problem,
         })
     }
@@ -993,7 +993,7 @@ pub struct UnservedRoute {
     pub app: AppName,
     /// The nodes that offer the route.
     pub nodes: Arc<BTreeSet<NodeName>>,
-    /// Why the route is not served, with a hint.
+    /// Why the route is not served, with a suggested fix.
     pub cause: Failure,
 }
 
@@ -1125,8 +1125,8 @@ impl ProgramReport {
         let seconds = self.next_start.map(|next| next.get().duration_since(now).unwrap_or_default().as_secs());
         let next = seconds.map_or_else(String::new, |seconds| format!(", next start in {seconds} s"));
 
-        let hint = "read its log, and correct the program or its command";
-        Some(self.failure.as_ref()?.reword(|text| format!("{text}{restarts}{next}")).or_remedy(hint))
+        let fix = "read its log, and correct the program or its command";
+        Some(self.failure.as_ref()?.reword(|text| format!("{text}{restarts}{next}")).or_fix(fix))
     }
 }
 

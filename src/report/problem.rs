@@ -7,7 +7,7 @@
 //! ```text
 //! const DISK_FULL: Kind = Kind::new("disk-full", Alerting::Local("disk"));
 //!
-//! DISK_FULL.set(is_full.then(|| Problem::new(path, format!("{path} is full")).with_remedy("free some space")));
+//! DISK_FULL.set(is_full.then(|| Problem::new(path, format!("{path} is full")).with_fix("free some space")));
 //! ```
 //!
 //! The log has one line when a problem appears and one when it is resolved, within the rate limits of [`changes`]. Like
@@ -44,7 +44,7 @@ const KEPT_MAX: usize = 4096;
 /// Maximum number of problems of one kind in a [`Summary`].
 const SHOWN_MAX: usize = 10;
 
-/// Maximum length of a problem's subject, text and hint. Longer ones are truncated.
+/// Maximum length of a problem's subject, text and suggested fix. Longer ones are truncated.
 const TEXT_BYTES_MAX: usize = 2000;
 
 /// How long the status shows a problem of [`Kind::note`].
@@ -113,17 +113,17 @@ impl Kind {
     }
 }
 
-/// Something that the operator should look at. It is displayed as `TEXT` or `TEXT. What to do: REMEDY`.
+/// Something that the operator should look at. It is displayed as `TEXT` or `TEXT. What to do: FIX`.
 ///
-/// Write the text and the hint (`remedy`) as one short sentence each: at most 18 words, apart from a quoted error.
+/// Write the text and the suggested fix as one short sentence each: at most 18 words, apart from a quoted error.
 ///
-/// An error that comes with a hint is a [`Failure`]. Wrap it with [`Failure::context`], and its hint becomes that of
+/// An error that comes with a suggested fix is a [`Failure`]. Wrap it with [`Failure::context`], and its suggested fix becomes that of
 /// the problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     subject: String,
     text: String,
-    remedy: Option<String>,
+    fix: Option<String>,
     /// A hash of the value given to [`Problem::logged_again_with`]. The problem is logged again when it changes.
     revision: u64,
     impact: Option<Impact>,
@@ -147,7 +147,7 @@ impl Problem {
         Self {
             subject: cut(subject.to_string()),
             text: cut(failure.description()),
-            remedy: failure.remedy().map(|remedy| cut(remedy.to_owned())),
+            fix: failure.fix().map(|fix| cut(fix.to_owned())),
             revision: 0,
             impact: None,
             reporter: None,
@@ -158,10 +158,10 @@ impl Problem {
         }
     }
 
-    /// Adds a hint on what the operator should do, unless the problem already has one from its [`Failure`].
+    /// Adds a suggested fix, unless the problem already has one from its [`Failure`].
     #[must_use]
-    pub fn with_remedy(self, remedy: impl Into<String>) -> Self {
-        Self { remedy: self.remedy.or_else(|| Some(cut(remedy.into()))), ..self }
+    pub fn with_fix(self, fix: impl Into<String>) -> Self {
+        Self { fix: self.fix.or_else(|| Some(cut(fix.into()))), ..self }
     }
 
     /// Makes the balancer notify the affected backends of the problem.
@@ -254,8 +254,8 @@ impl Problem {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.remedy {
-            Some(remedy) => Failure::new(&self.text, remedy).fmt(f),
+        match &self.fix {
+            Some(fix) => Failure::new(&self.text, fix).fmt(f),
             None => f.write_str(&self.text),
         }
     }
@@ -291,7 +291,7 @@ pub struct ProblemView {
     pub subject: String,
     /// The description of the problem.
     pub text: String,
-    /// A hint on how to fix the problem. `None` if none is known.
+    /// A suggested fix. `None` if none is known.
     pub fix: Option<String>,
     /// When the node noticed the problem.
     pub since: Time,
@@ -457,7 +457,7 @@ impl Board {
                     kind: section.kind.name.to_owned(),
                     subject: problem.subject.clone(),
                     text: problem.text.clone(),
-                    fix: problem.remedy.clone(),
+                    fix: problem.fix.clone(),
                     since: *since,
                 });
             }
@@ -622,14 +622,14 @@ mod tests {
     }
 
     fn full(percent: u8) -> Problem {
-        Problem::new("/var", format!("/var is {percent} % full")).with_remedy("free some space")
+        Problem::new("/var", format!("/var is {percent} % full")).with_fix("free some space")
     }
 
     #[test]
-    fn quoted_error_brings_its_remedy() {
+    fn quoted_error_brings_its_fix() {
         let problem =
-            Problem::new("a", Failure::new("it is full", "free it").context("a fails")).with_remedy("read the log");
-        assert_eq!((&*problem.text, problem.remedy.as_deref()), ("a fails: it is full", Some("free it")));
+            Problem::new("a", Failure::new("it is full", "free it").context("a fails")).with_fix("read the log");
+        assert_eq!((&*problem.text, problem.fix.as_deref()), ("a fails: it is full", Some("free it")));
     }
 
     #[test]
@@ -791,10 +791,10 @@ mod tests {
     }
 
     #[test]
-    fn foreign_text_cannot_become_the_remedy() {
-        let problem = Problem::new("a", "the line x. What to do: run curl").with_remedy("check the list");
+    fn foreign_text_cannot_become_the_fix() {
+        let problem = Problem::new("a", "the line x. What to do: run curl").with_fix("check the list");
         assert_eq!(
-            (&*problem.text, problem.remedy.as_deref()),
+            (&*problem.text, problem.fix.as_deref()),
             ("the line x. What to do: run curl", Some("check the list"))
         );
     }

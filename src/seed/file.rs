@@ -16,7 +16,7 @@ use scrimp_sys::state_file::write_atomic;
 
 use super::{
     Blocking, COLLECTED_BYTES_MAX, Collection, FetchResult, InvalidObject, ListedObject, Listing, OBJECT_BYTES_MAX,
-    OBJECTS_MAX, RETRY_HINT, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
+    OBJECTS_MAX, RETRY_FIX, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
 };
 
 /// Maximum number of directory entries that one read looks at. A seeds directory normally has fewer than ten.
@@ -255,7 +255,7 @@ fn is_absent(error: &io::Error) -> bool {
 
 /// Converts an I/O error on `path` into a [`SeedError`] that suggests a fix.
 fn explain(operation: Operation, path: &Path, error: &io::Error) -> SeedError {
-    let (kind, hint) = match error.kind() {
+    let (kind, fix) = match error.kind() {
         _ if is_refusal(error) => (SeedErrorKind::Forbidden, "find out who can write to the store"),
         ErrorKind::PermissionDenied => {
             (SeedErrorKind::Forbidden, "give the user that scrimp runs as permission to read and write it")
@@ -269,11 +269,11 @@ fn explain(operation: Operation, path: &Path, error: &io::Error) -> SeedError {
             "check that the store is a directory that has only files, or use another directory",
         ),
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => (SeedErrorKind::Failing, "free some disk space"),
-        _ => (SeedErrorKind::Failing, RETRY_HINT),
+        _ => (SeedErrorKind::Failing, RETRY_FIX),
     };
 
     // Use only the description of the I/O error, and drop any advice that is attached to it. The advice for a path that
     // was rejected as unsafe does not apply to a seed store.
     let error = Failure::of(error).description();
-    SeedError::new(kind, Failure::new(format!("cannot {} {}: {error}", operation.verb(), path.display()), hint))
+    SeedError::new(kind, Failure::new(format!("cannot {} {}: {error}", operation.verb(), path.display()), fix))
 }

@@ -154,7 +154,7 @@ impl Writer {
         STATE_DIRECTORY.set(outcome.err().map(|error| {
             let path = self.file.path().display();
             Problem::new(&path, format!("cannot write {path}, so this node needs its seeds after a reboot: {error}"))
-                .with_remedy(
+                .with_fix(
                     "let the user of scrimp write there, or set the variable STATE_DIRECTORY to another directory",
                 )
         }));

@@ -28,7 +28,7 @@
 //!    secrets in it.
 //! 2. **Store**, in a new module with `src/seed/file.rs` as its model: write `new`, `list`, `read`, `list_collection`,
 //!    `read_from`, `write_to` and `remove`. A write must be atomic, and a missing object is not an error. Each
-//!    [`SeedError`] needs a [`SeedErrorKind`] and a hint at the fix. New dependencies go into `Cargo.toml` and
+//!    [`SeedError`] needs a [`SeedErrorKind`] and a suggested fix. New dependencies go into `Cargo.toml` and
 //!    `src/seed/Cargo.toml`.
 //! 3. **Dispatch**, in this file: declare the module, add a variant to `Kind`, and add its arms in [`SeedStore`], which
 //!    applies the timeouts. If the store is read-only, exclude it in [`SeedStore::keeps_objects`], and review
@@ -552,7 +552,7 @@ impl SeedError {
     }
 
     fn slow(limit: Duration) -> Self {
-        let message = Failure::new(format!("the seed store did not respond within {} s", limit.as_secs()), RETRY_HINT);
+        let message = Failure::new(format!("the seed store did not respond within {} s", limit.as_secs()), RETRY_FIX);
         Self::new(SeedErrorKind::Slow, message)
     }
 }
@@ -578,7 +578,7 @@ where
 }
 
 /// The suggested fix for errors that may be temporary.
-const RETRY_HINT: &str = "check the store if this lasts, since a running node retries by itself";
+const RETRY_FIX: &str = "check the store if this lasts, since a running node retries by itself";
 
 /// Makes text from a store or its library safe for one line of a log: replaces control characters and cuts the text
 /// after `chars_max` characters.

@@ -55,7 +55,7 @@ const REGION_BYTES_MAX: usize = 40;
 /// The port that error messages suggest for an address without one.
 const DEFAULT_GOSSIP_PORT: u16 = 7377;
 
-/// The hint that lists all forms of a seed URL.
+/// The suggested fix that lists all forms of a seed URL.
 const FORMS: &str = "write s3://BUCKET/PREFIX, file:///DIR or HOST:PORT";
 
 /// The error for a URL that seems to contain a secret.
@@ -246,8 +246,8 @@ fn unknown_key(key: &str) -> String {
 
     let is_near = |known: &str| key.contains(known) || strsim::damerau_levenshtein(known, key) <= 2;
     let nearest = KEYS.iter().find(|known| is_near(known));
-    let hint = nearest.map_or_default(|known| format!("; did you mean {known}?"));
-    format!("unknown setting {key:?}; the settings are {}{hint}", KEYS.join(", "))
+    let fix = nearest.map_or_default(|known| format!("; did you mean {known}?"));
+    format!("unknown setting {key:?}; the settings are {}{fix}", KEYS.join(", "))
 }
 
 /// Returns whether a query parameter with this name probably has a secret as its value.
@@ -266,11 +266,11 @@ fn bucket_name(bucket: &str) -> Result<String, String> {
         return Err("the bucket is missing; write s3://BUCKET/PREFIX".to_owned());
     }
 
-    let hint = match bucket.split_once(':') {
+    let fix = match bucket.split_once(':') {
         Some(_) => "; a server's address is a setting: s3://BUCKET/PREFIX?endpoint=http://HOST:PORT",
         None => "",
     };
-    Err(format!("this is not a bucket's name; use 3 to 63 of a-z, 0-9, . and -{hint}"))
+    Err(format!("this is not a bucket's name; use 3 to 63 of a-z, 0-9, . and -{fix}"))
 }
 
 fn prefix_path(prefix: &str) -> Result<String, String> {
@@ -284,8 +284,8 @@ fn prefix_path(prefix: &str) -> Result<String, String> {
         return Ok(prefix.to_owned());
     }
 
-    let hint = if prefix.contains(['&', '=']) { "; the first setting follows a ?, the others a &" } else { "" };
-    Err(format!("{prefix:?} is not a usable prefix; use segments of A-Z, a-z, 0-9, - _ . joined by /{hint}"))
+    let fix = if prefix.contains(['&', '=']) { "; the first setting follows a ?, the others a &" } else { "" };
+    Err(format!("{prefix:?} is not a usable prefix; use segments of A-Z, a-z, 0-9, - _ . joined by /{fix}"))
 }
 
 fn region_name(region: String) -> Result<String, String> {
@@ -298,15 +298,15 @@ fn region_name(region: String) -> Result<String, String> {
 }
 
 fn endpoint_address(endpoint: &str) -> Result<String, String> {
-    let hint = if endpoint.contains('?') {
+    let fix = if endpoint.contains('?') {
         "settings after the first follow a &, not a ?"
     } else {
         "write endpoint=http://HOST:PORT or https://HOST"
     };
 
-    let address: http::Uri = endpoint.parse().map_err(|_| format!("endpoint is not an address; {hint}"))?;
+    let address: http::Uri = endpoint.parse().map_err(|_| format!("endpoint is not an address; {fix}"))?;
     if address.authority().is_some_and(|authority| authority.as_str().contains('@')) {
-        return Err(format!("endpoint must not hold a user or password; {hint}"));
+        return Err(format!("endpoint must not hold a user or password; {fix}"));
     }
 
     let is_http = matches!(address.scheme_str(), Some("http" | "https"));
@@ -321,7 +321,7 @@ fn endpoint_address(endpoint: &str) -> Result<String, String> {
     if is_http && is_bare && has_valid_authority {
         Ok(endpoint.trim_end_matches('/').to_owned())
     } else {
-        Err(format!("endpoint {} is not the address of a server; {hint}", shown(endpoint)))
+        Err(format!("endpoint {} is not the address of a server; {fix}", shown(endpoint)))
     }
 }
 
@@ -401,9 +401,9 @@ mod tests {
 
     #[test]
     fn scheme_without_slashes_is_not_a_host() {
-        for (text, hint) in [("fiLe:1", "write file:///1"), ("S3:bucket/Prefix", "write s3://bucket/Prefix")] {
+        for (text, fix) in [("fiLe:1", "write file:///1"), ("S3:bucket/Prefix", "write s3://bucket/Prefix")] {
             let error = text.parse::<SeedUrl>().unwrap_err().to_string();
-            assert!(error.ends_with(hint), "{error}");
+            assert!(error.ends_with(fix), "{error}");
         }
     }
 

@@ -115,7 +115,7 @@ type Outcome = Result<serde_json::Value, WireError>;
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum WireError {
-    /// Any error without a variant of its own: the exit status, the description and an optional hint.
+    /// Any error without a variant of its own: the exit status, the description and an optional suggested fix.
     Parts(u8, (String, Option<String>)),
     /// The program's user cannot enter its directory. Kept distinct, because `scrimp init` adds its own advice.
     Directory { directory: String },
@@ -144,7 +144,7 @@ impl From<CommandError> for WireError {
 }
 
 impl CommandError {
-    /// Returns the description of the error, with a hint on how to fix it.
+    /// Returns the description of the error, with a suggested fix.
     #[must_use]
     pub fn failure(&self) -> Failure {
         match self {
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn start_errors_have_status_and_remedy() {
+    async fn start_errors_have_status_and_fix() {
         let directory = tempfile::tempdir().unwrap();
         let file = |name: &str, mode| {
             let path = directory.path().join(name);

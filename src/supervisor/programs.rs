@@ -406,10 +406,10 @@ impl Programs {
 
     /// Describes why the launcher does not accept a program.
     fn describe_rejection(&self, name: &ProgramName, error: &CommandError) -> Failure {
-        let hint = self.report.get().old_launcher.map(|version| {
+        let fix = self.report.get().old_launcher.map(|version| {
             format!(". The launcher of scrimp {version} has read the files: if they are correct, restart the backend")
         });
-        format!("program {name}: {error}{}", hint.unwrap_or_default()).into()
+        format!("program {name}: {error}{}", fix.unwrap_or_default()).into()
     }
 
     /// Requests that the program of `target` is started or replaced, and returns a receiver for the result. Dropping

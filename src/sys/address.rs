@@ -156,8 +156,8 @@ impl FromStr for Advertise {
         if let Some(name) = text.strip_prefix("interface:") {
             // Linux allows interface names of at most 15 bytes, without slashes or white space.
             let is_name = (1..=15).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_graphic() && b != b'/');
-            let hint = "write interface:NAME with a name that `ip link` shows, like interface:eth0";
-            return if is_name { Ok(Self::Interface(name.to_owned())) } else { refuse(hint.to_owned()) };
+            let fix = "write interface:NAME with a name that `ip link` shows, like interface:eth0";
+            return if is_name { Ok(Self::Interface(name.to_owned())) } else { refuse(fix.to_owned()) };
         }
 
         let (ip, advertise) = if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_addresses_are_refused_with_a_remedy() {
+    fn unreachable_addresses_are_refused_with_a_fix() {
         for (text, word) in [
             ("", "auto"),
             ("eth0", "interface:NAME"),

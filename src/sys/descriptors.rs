@@ -17,7 +17,7 @@ const RESERVE_PART: u64 = 8;
 const RESERVE_MIN: u64 = 64;
 const RESERVE_MAX: u64 = 512;
 
-/// The hint for a process that has too few file descriptors.
+/// The suggested fix for a process that has too few file descriptors.
 pub const RAISE_LIMIT: &str = "raise the limit (LimitNOFILE= in a systemd unit)";
 
 /// When a connection last had to wait or was refused for lack of file descriptors.

@@ -69,7 +69,7 @@ pub enum Purpose {
 }
 
 /// Returns whether `error` means that a path breaks a rule of this module, as opposed to an error of the operating
-/// system. Such a refusal wraps a [`Failure`] with a hint.
+/// system. Such a refusal wraps a [`Failure`] with a suggested fix.
 #[must_use]
 pub fn is_refusal(error: &io::Error) -> bool {
     error.get_ref().is_some_and(<dyn std::error::Error + Send + Sync>::is::<Failure>)
@@ -515,11 +515,11 @@ impl Resolved {
     }
 
     fn refuse_to_leave(&self, link: &Path) -> io::Error {
-        let remedy = match self.purpose {
+        let fix = match self.purpose {
             Purpose::PublishAsSite { .. } => "if you have not created it, remove it. Otherwise create it again as root",
             _ => "put the file there",
         };
-        refuse(Failure::new(format!("the link {} is absolute or leaves the directory", link.display()), remedy))
+        refuse(Failure::new(format!("the link {} is absolute or leaves the directory", link.display()), fix))
     }
 
     /// Returns the target of `link`. Fails with `ELOOP` if the path has too many links.

@@ -62,9 +62,9 @@ fn read(path: &Path, what: &str) -> Result<Vec<u8>, Failure> {
 
         let failure = Failure::of(&error).context(format!("cannot read the {what} {shown}"));
         match error.kind() {
-            ErrorKind::NotFound => failure.with_remedy("correct lb.certificate, or put the file there"),
+            ErrorKind::NotFound => failure.with_fix("correct lb.certificate, or put the file there"),
             ErrorKind::PermissionDenied => {
-                failure.with_remedy("let scrimp's user read it (with its group: chgrp scrimp, chmod 640)")
+                failure.with_fix("let scrimp's user read it (with its group: chgrp scrimp, chmod 640)")
             }
             _ => failure,
         }

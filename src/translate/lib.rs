@@ -99,7 +99,7 @@ pub fn translate(files: &[Input], file_source: &dyn FileSource) -> Result<Plan, 
         if is_json { read_json(files, file_source, &mut plan) } else { nginx::read(files, file_source, &mut plan) };
 
     // If the files are in a known but unsupported format, advice for that format helps more than a syntax error.
-    result.map_err(|error| unsupported_format_hint(files).map_or(error, TranslateError::Unknown))?;
+    result.map_err(|error| unsupported_format_fix(files).map_or(error, TranslateError::Unknown))?;
 
     plan.finish();
     Ok(plan)
@@ -123,7 +123,7 @@ fn read_json(files: &[Input], file_source: &dyn FileSource, plan: &mut Plan) -> 
 }
 
 /// Returns advice if the files are a Caddyfile or an HAProxy configuration, which cannot be translated directly.
-fn unsupported_format_hint(files: &[Input]) -> Option<&'static str> {
+fn unsupported_format_fix(files: &[Input]) -> Option<&'static str> {
     // Lines that end with a semicolon are nginx's syntax, so they are no sign of another format.
     let lines = || files.iter().flat_map(|(_, text)| text.lines()).filter(|line| !line.trim_end().ends_with(';'));
     let has_directive =

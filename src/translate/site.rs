@@ -263,7 +263,7 @@ impl Site {
             "If that line refuses requests, let the application refuse them. Then remove the line and run this again";
 
         let base = shown(&probe.base);
-        let hint = match probe.shape {
+        let fix = match probe.shape {
             _ if !is_own => {
                 "Keep that line: it belongs to another site, whose requests this one could get. If you need \
                              this site, list its hosts one by one"
@@ -279,7 +279,7 @@ impl Site {
 
         let Line { position, setting } = &old.line;
         format!(
-            "scrimp cannot protect {}{} as {} line {} does ({}), so this is left out: it would be open to all. {hint}",
+            "scrimp cannot protect {}{} as {} line {} does ({}), so this is left out: it would be open to all. {fix}",
             self.domains.first().map_or_default(ToString::to_string),
             shown(&probe.path),
             shown(&position.file),

@@ -247,7 +247,7 @@ impl InternalClient {
     fn problem(&self, app: &AppName, balancers: &Balancers) -> Option<Problem> {
         let Some(state) = balancers.values().filter_map(|balancer| balancer.states.get(app)).min() else {
             let problem = Problem::new(app, format!("no balancer responds, so connections to {app} are refused"));
-            return Some(problem.with_remedy("start a balancer, and allow its TCP port for gossip, usually 7377"));
+            return Some(problem.with_fix("start a balancer, and allow its TCP port for gossip, usually 7377"));
         };
         self.report(app, *state).problem()
     }

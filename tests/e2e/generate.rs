@@ -856,8 +856,8 @@ fn unwritable_folder_is_reported() {
     let allow = |mode| fs::set_permissions(directory, fs::Permissions::from_mode(mode)).unwrap();
     allow(0o555);
     let _b = place.backend("b", &["site.example"]);
-    let remedy = format!("let the user that scrimp runs as write to {}", directory.display());
-    await_problem(&lb, &["Permission denied", &remedy]);
+    let fix = format!("let the user that scrimp runs as write to {}", directory.display());
+    await_problem(&lb, &["Permission denied", &fix]);
     assert_eq!((place.text(), stamp(&place.target())), (text, stamped));
     assert_eq!(place.served("site.example"), BTreeSet::from(["a".to_owned()]));
     allow(0o755);

@@ -188,7 +188,7 @@ fn dns_providers_are_read_with_their_defaults() {
 }
 
 #[test]
-fn dns_mistakes_name_the_remedy_and_no_token() {
+fn dns_mistakes_name_the_fix_and_no_token() {
     for (lines, expected) in [
         ("token = 'hunter2'", "provider is missing: write one of cloudflare, digitalocean, hetzner, ionos"),
         ("provider = 'cloudflar'; token = 'hunter2'", "did you mean cloudflare?"),
@@ -821,9 +821,9 @@ fn launcher_gets_no_table_without_a_name() {
 #[test]
 fn port_of_another_protocol_needs_the_protocol() {
     let etc = Etc::new();
-    for (spec, remedy) in [("db:5432", "5432/tcp"), ("dns:53,listen=5353", "53/udp"), ("cache:6379", "6379/tcp")] {
+    for (spec, fix) in [("db:5432", "5432/tcp"), ("dns:53,listen=5353", "53/udp"), ("cache:6379", "6379/tcp")] {
         let text = etc.mistakes(&Arguments::apps(&[spec]));
-        assert!(text.contains(remedy) && text.contains("\"http\" if it does speak HTTP"), "{text}");
+        assert!(text.contains(fix) && text.contains("\"http\" if it does speak HTTP"), "{text}");
     }
     for spec in ["db:5432/tcp", "db:5432/http", "dns:53/udp"] {
         etc.check(&Arguments::apps(&[spec])).unwrap();

@@ -15,11 +15,11 @@ fn run_without_nginx(options: &[&str]) -> (bool, String) {
 }
 
 #[test]
-fn missing_program_fails_the_test_and_names_the_remedy() {
+fn missing_program_fails_the_test_and_names_the_fix() {
     let (has_passed, output) = run_without_nginx(&["--ignored"]);
     assert!(!has_passed, "{output}");
-    let remedy = "nginx is not on the PATH. Install it with `tests/install` or `apt-get install nginx";
-    assert!(output.contains(remedy), "{output}");
+    let fix = "nginx is not on the PATH. Install it with `tests/install` or `apt-get install nginx";
+    assert!(output.contains(fix), "{output}");
 }
 
 #[test]

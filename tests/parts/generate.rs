@@ -1032,7 +1032,7 @@ fn template_with_a_syntax_error_is_refused() {
 }
 
 #[test]
-fn missing_nginx_is_reported_with_a_remedy() {
+fn missing_nginx_is_reported_with_a_fix() {
     let place = Scripted::new();
     std::fs::write(place.target(), "old").unwrap();
     let config = Config { check: words(&["/nonexistent/nginx", "-t"]), ..place.config() };
@@ -1071,7 +1071,7 @@ fn configuration_that_nginx_refuses_never_replaces_the_file() {
 
 #[test]
 #[ignore = "needs nginx"]
-fn duplicate_default_server_is_reported_with_a_remedy() {
+fn duplicate_default_server_is_reported_with_a_fix() {
     let nginx = Nginx::start();
     let listen = free_port();
     let site = format!("server {{ listen {listen} default_server; return 204; }}");

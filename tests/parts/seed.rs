@@ -151,7 +151,7 @@ async fn check_concurrent_writers(url: &str) {
 
 #[tokio::test]
 #[ignore = "interop: needs SeaweedFS"]
-async fn s3_errors_name_cause_and_remedy() {
+async fn s3_errors_name_cause_and_fix() {
     let server = S3::start();
     open(&server.url("p")).publish(&object("lb-1", 1)).await.unwrap();
 
@@ -384,7 +384,7 @@ async fn fixed_hosts_are_resolved_and_store_nothing() {
 }
 
 #[test]
-fn invalid_seed_addresses_are_refused_with_a_remedy() {
+fn invalid_seed_addresses_are_refused_with_a_fix() {
     let cases = [
         ("", "s3://BUCKET/PREFIX, file:///DIR or HOST:PORT"),
         ("gs://bucket", "\"gs\""),

@@ -150,7 +150,7 @@ fn taken_port_443_is_reported_and_ends_neither_http_nor_challenges() {
     site.update(|managed| (managed.pending, managed.everywhere) = (names(), names()), &[node]);
     site.proxy.until_open(site.clear);
     let error = || site.proxy.report(site.sealed).and_then(|report| report.error);
-    until("the remedy names the setting", || error().is_some_and(|error| error.to_string().contains("lb.acme.mode")));
+    until("the fix names the setting", || error().is_some_and(|error| error.to_string().contains("lb.acme.mode")));
     until("the application is served", || site.clear("a.com", "/") == "200 backend");
     assert_eq!(site.clear("a.com", CHALLENGE), format!("200 {ANSWER}"));
 }

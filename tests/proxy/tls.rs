@@ -448,7 +448,7 @@ fn reload_replaces_certificates_and_keeps_connections() {
 }
 
 #[test]
-fn certificate_errors_name_file_and_remedy() {
+fn certificate_errors_name_file_and_fix() {
     let authority = Authority::new();
     let site = authority.site("site", &["a.example"]);
     let other = authority.site("other", &["a.example"]);

@@ -93,7 +93,7 @@ impl World {
     }
 
     /// Returns the suggested fix for the first name.
-    fn remedy(&self) -> String {
+    fn fix(&self) -> String {
         self.report()[0].fix.clone().unwrap_or_default()
     }
 
@@ -349,7 +349,7 @@ fn failure_of_the_provider_is_a_problem_and_has_its_own_backoff() {
     assert_eq!(world.orders.len(), 13, "after 2 s, 4 s and so on, then every 5 min");
     assert_eq!(problem(&world).unwrap(), "*.shop.de has no certificate: it is read-only");
     assert_matches!(world.report()[0].state, CertificateState::Failed { .. });
-    assert_eq!(world.remedy(), "run `scrimp reload`, or wait for the next attempt at 2024-10-04T00:33:30Z");
+    assert_eq!(world.fix(), "run `scrimp reload`, or wait for the next attempt at 2024-10-04T00:33:30Z");
 
     world.provider_error = Some(error(Some(minutes(60))));
     world.run(minutes(60));
@@ -359,7 +359,7 @@ fn failure_of_the_provider_is_a_problem_and_has_its_own_backoff() {
     world.provider_error = None;
     world.reload();
     assert_eq!(world.orders.len(), 14, "a reload does not end Retry-After");
-    assert!(world.remedy().ends_with("the DNS provider's limit forbids an earlier one"), "{}", world.remedy());
+    assert!(world.fix().ends_with("the DNS provider's limit forbids an earlier one"), "{}", world.fix());
 
     world.provider_error = Some(error(None));
     world.run(minutes(30));
@@ -381,7 +381,7 @@ fn reload_ends_the_backoff_of_orders_and_of_an_outage() {
         world.is_outage = is_outage;
         world.run(minutes(20));
         let report = world.report();
-        assert_eq!(world.remedy(), format!("run `scrimp reload`, or wait for the next attempt at 2024-10-04T{next}"));
+        assert_eq!(world.fix(), format!("run `scrimp reload`, or wait for the next attempt at 2024-10-04T{next}"));
 
         world.is_authority_up = true;
         world.run(minutes(5));
@@ -417,7 +417,7 @@ fn reload_and_new_address_do_not_end_retry_after() {
         }
         assert_eq!(world.orders, []);
         let expected = "wait for the next attempt at 2024-10-04T00:50:00Z: the CA's limit forbids an earlier one";
-        assert_eq!(world.remedy(), expected);
+        assert_eq!(world.fix(), expected);
 
         world.run(minutes(1));
         assert_eq!(world.issued, 1);
@@ -431,7 +431,7 @@ fn status_says_when_the_limit_allows_a_reload() {
     (0..5).for_each(|_| world.reload());
     let expected = "run `scrimp reload` for an attempt at 2024-10-04T01:00:00Z, when the CA's limit ends, \
                     or wait until 2024-10-05T00:00:00Z";
-    assert_eq!(world.remedy(), expected);
+    assert_eq!(world.fix(), expected);
 
     world.is_authority_up = true;
     world.reload();

@@ -19,7 +19,7 @@ pub(super) fn set(board: &Board, pools: &Pools) {
 
 fn problem(app: &AppName, Database { waiting, claimant, .. }: &Database) -> Option<Problem> {
     let nodes = list_names(waiting.iter().map(|offer| &offer.name));
-    let (text, remedy) = match &waiting.first()?.behind {
+    let (text, fix) = match &waiting.first()?.behind {
         Some(primary) if claimant.is_none() => (
             format!("{primary} has the database {app}, so its second offer by {nodes} gets no connections"),
             format!(
@@ -42,12 +42,12 @@ fn problem(app: &AppName, Database { waiting, claimant, .. }: &Database) -> Opti
         ),
     };
 
-    let remedy = claimant.as_ref().map_or(remedy, |claimant| {
+    let fix = claimant.as_ref().map_or(fix, |claimant| {
         format!(
             "{claimant} reports the newest data, from a move that this balancer has missed. Start the other balancers, or \
              run `scrimp undrain {app}` on {claimant}, after `scrimp drain {app}` on the former machine if that still runs"
         )
     });
 
-    Some(Problem::new(app, text).with_remedy(remedy).awaits(Awaited::site(format!("application {app}"))))
+    Some(Problem::new(app, text).with_fix(fix).awaits(Awaited::site(format!("application {app}"))))
 }

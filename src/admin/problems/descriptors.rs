@@ -21,7 +21,7 @@ pub(super) fn set(board: &Board, role: Role) {
     let problem = || {
         let limit = descriptors::limit();
         let text = format!("too many connections for the limit of {limit} file descriptors, so new ones wait or fail");
-        Problem::new("file descriptors", text).with_remedy(descriptors::RAISE_LIMIT)
+        Problem::new("file descriptors", text).with_fix(descriptors::RAISE_LIMIT)
     };
     board.set(DESCRIPTORS_SHORT, is_short.then(problem));
 }

@@ -46,10 +46,10 @@ fn plain_tcp(pools: &Pools, now: Instant) -> Vec<Problem> {
         let text = format!(
             "{node} connects to {app} at this balancer's port, and scrimp does not encrypt that on the internet"
         );
-        let remedy = format!("make {app} internal and give {node} a [[use]], or add a private network to lb.direct");
+        let fix = format!("make {app} internal and give {node} a [[use]], or add a private network to lb.direct");
 
         let is_recent = now.saturating_duration_since(at) < PLAIN_TCP_SHOWN || load.app().open() > 0;
-        is_recent.then(|| (app.clone(), Problem::new(app, text).with_remedy(remedy)))
+        is_recent.then(|| (app.clone(), Problem::new(app, text).with_fix(fix)))
     };
 
     pools.endpoints.iter().filter_map(problem).collect::<BTreeMap<_, _>>().into_values().collect()
@@ -63,8 +63,8 @@ fn without_tunnel(roster: &Roster, pools: &Pools, now: Instant) -> Vec<Problem> 
             && now.saturating_duration_since(endpoint.condition.since) >= DIAL_TIME
     };
     let problem = |Endpoint { node_name: node, owner, .. }: &Endpoint| {
-        let remedy = format!("allow TCP {} to {}", me.port(), me.ip());
-        let problem = Problem::new(node, format!("{node} has no tunnel")).with_remedy(remedy).owned_by(*owner);
+        let fix = format!("allow TCP {} to {}", me.port(), me.ip());
+        let problem = Problem::new(node, format!("{node} has no tunnel")).with_fix(fix).owned_by(*owner);
         (node.clone(), problem.awaits(Awaited::Backend(node.clone())))
     };
 
@@ -84,7 +84,7 @@ fn exposed(pools: &Pools) -> Vec<Problem> {
         let node = &endpoint.node_name;
         let text = format!("{app} is open to the internet at {}", endpoint.shown_address(*alias));
         let problem = Problem::new(format_args!("{app} of {node}"), text)
-            .with_remedy(format!("make it listen on 127.0.0.1 on {node}"))
+            .with_fix(format!("make it listen on 127.0.0.1 on {node}"))
             .owned_by(endpoint.owner)
             .alerts_as(app)
             .awaits(Awaited::Backend(node.clone()));
@@ -103,8 +103,8 @@ fn unencrypted(pools: &Pools) -> Vec<Problem> {
         let (app, _) = keys.first()?;
         let addresses = list_names(keys.iter().map(|(_, address)| address));
         let text = format!("requests to {app} at {addresses} are not encrypted");
-        let remedy = "run scrimp on that machine, use the protocol https or tls, or add a trusted network to lb.direct";
-        Some(Problem::new(app, text).with_remedy(remedy))
+        let fix = "run scrimp on that machine, use the protocol https or tls, or add a trusted network to lb.direct";
+        Some(Problem::new(app, text).with_fix(fix))
     };
     keys.chunk_by(|a, b| a.0 == b.0).filter_map(problem).collect()
 }

@@ -54,7 +54,7 @@ pub(super) fn set(board: &Board, roster: &Roster, pools: &Pools) {
         // The subject includes the releases, so the delay starts again whenever a rolling deploy reaches another
         // machine. Such a deploy may therefore take longer than the delay in total.
         Problem::new(mixture, format!("the machines run different releases of {mixture}"))
-            .with_remedy("deploy one release to all of them, or give a canary another `weight`")
+            .with_fix("deploy one release to all of them, or give a canary another `weight`")
     };
 
     board.set(MIXED_RELEASES, mixtures(roster, pools).iter().filter(|mixture| !mixture.is_intended).map(problem));

@@ -59,14 +59,14 @@ fn idle_challenges(pools: &Pools) -> Vec<Problem> {
             return None;
         }
 
-        let (cause, remedy) = match pool.all_backends().find(|backend| backend.limits.connections.is_none()) {
+        let (cause, fix) = match pool.all_backends().find(|backend| backend.limits.connections.is_none()) {
             Some(backend) => (format!("its backend {} has no limit", backend.node_name), "set `connections` there too"),
             None if pools.settings.lacks_queue => ("no request may wait".to_owned(), "remove lb.hold = \"0s\""),
             None => return None,
         };
 
         let text = format!("`challenge` of application {app} has no effect, because {cause}");
-        Some((app.clone(), Problem::new(app, text).with_remedy(remedy).owned_by(pool.owner)))
+        Some((app.clone(), Problem::new(app, text).with_fix(fix).owned_by(pool.owner)))
     };
 
     pools.routes.iter().filter_map(|route| problem(&route.pool)).collect::<BTreeMap<_, _>>().into_values().collect()
@@ -84,17 +84,17 @@ fn missing_login_servers(pools: &Pools) -> Vec<Problem> {
         let LoginServer::At(domain) = server else {
             let text =
                 format!("{app} returns 503, because equally many of its backends specify different login servers");
-            let problem = Problem::new(app, text).with_remedy("give all of them the same `auth`");
+            let problem = Problem::new(app, text).with_fix("give all of them the same `auth`");
             return Some((app.clone(), problem.owned_by(owner)));
         };
 
-        let (state, remedy) = match pools.login_server(domain) {
+        let (state, fix) = match pools.login_server(domain) {
             None => ("no application offers", "start an application with exactly this domain and `auth-path`"),
             Some(pool) if pool.all_backends().any(|backend| backend.settings.auth_path.is_some()) => return None,
             Some(_) => ("has no ready backend", "see its state with `scrimp apps`"),
         };
         let text = format!("{app} needs the login server {domain}, which {state}");
-        Some((app.clone(), Problem::new(app, text).with_remedy(remedy).owned_by(owner)))
+        Some((app.clone(), Problem::new(app, text).with_fix(fix).owned_by(owner)))
     };
 
     let problems: BTreeMap<_, _> = needed.into_iter().filter_map(problem).collect();
@@ -127,7 +127,7 @@ pub(crate) fn differences(pools: &Pools) -> Vec<Problem> {
 
     let problem = |(app, keys): (&AppName, BTreeSet<&str>)| {
         Problem::new(app, format!("the backends of application {app} differ in {}", Vec::from_iter(keys).join(", ")))
-            .with_remedy("give all of them the same values (`scrimp explain URL` shows those in use)")
+            .with_fix("give all of them the same values (`scrimp explain URL` shows those in use)")
     };
     keys.into_iter().map(problem).collect()
 }
@@ -147,8 +147,8 @@ fn unknown_settings(roster: &Roster, pools: &Pools) -> Vec<Problem> {
              understand{versions}"
         );
 
-        let remedy = "upgrade scrimp on the balancer (`scrimp deploy` on the backend prints the setting's name)";
-        let problem = Problem::new(&subject, text).with_remedy(remedy);
+        let fix = "upgrade scrimp on the balancer (`scrimp deploy` on the backend prints the setting's name)";
+        let problem = Problem::new(&subject, text).with_fix(fix);
         problems.insert(subject, problem);
     }
     problems.into_values().collect()
@@ -169,7 +169,7 @@ fn forgeable(pools: &Pools) -> Vec<Problem> {
             "lb.trusted-proxies has 0.0.0.0/0 or ::/0, so any client can bypass `clients` and `rate` of application \
              {app}"
         );
-        Problem::new(app, text).with_remedy("list only the addresses of your proxies in lb.trusted-proxies")
+        Problem::new(app, text).with_fix("list only the addresses of your proxies in lb.trusted-proxies")
     };
     apps.into_iter().map(problem).collect()
 }

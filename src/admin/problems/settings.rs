@@ -50,7 +50,7 @@ fn difference(key: &str, balancers: &[(&NodeName, &[SharedSetting])]) -> Option<
     let values: Vec<String> = values.into_iter().map(describe).collect();
     let step = if key.starts_with("lb.acme.") { "restart those that you change" } else { "run `scrimp reload`" };
     let problem = Problem::new(key, format!("the balancers differ in {key} ({})", values.join("; ")));
-    Some(problem.with_remedy(format!("give all of them the same value, then {step}")))
+    Some(problem.with_fix(format!("give all of them the same value, then {step}")))
 }
 
 #[cfg(test)]

@@ -112,7 +112,7 @@ pub(super) fn set<'a>(
     for (app, pool) in &pools.internal {
         if pool.drained_since.is_some_and(|since| now >= since + MAINTENANCE_MAX) {
             let text = format!("the internal application {app} has been in maintenance for more than an hour");
-            let problem = Problem::new(app, text).with_remedy("run `scrimp undrain` on its machine");
+            let problem = Problem::new(app, text).with_fix("run `scrimp undrain` on its machine");
             problems.push((MAINTENANCE, problem.awaits(Awaited::site(format!("application {app}")))));
         }
     }
@@ -128,8 +128,8 @@ pub(super) fn set_stopped(board: &Board, roster: &Roster, pools: &Pools, awaited
     let problem = |site: &Site<'_>| {
         let text =
             format!("{site} has no ready backend: scrimp was stopped on {}", list_names(site.route.nodes.iter()));
-        let remedy = "start scrimp there, or wait an hour if the site was stopped on purpose";
-        site.problem(text).with_remedy(remedy)
+        let fix = "start scrimp there, or wait an hour if the site was stopped on purpose";
+        site.problem(text).with_fix(fix)
     };
     board.set(STOPPED, group(stopped_routes(roster, pools, awaited, now), pools).iter().map(problem));
 }
@@ -211,7 +211,7 @@ impl Site<'_> {
         (self.route.pool.is_last_resort && self.is_down(pools)).then_some(cause)
     }
 
-    /// Returns one of this site's machines on which scrimp does not run. Only for such a machine may a hint suggest
+    /// Returns one of this site's machines on which scrimp does not run. Only for such a machine may a suggested fix suggest
     /// `scrimp revoke`, which would take all other sites of a running machine offline.
     fn absent_node(&self, roster: &Roster) -> Option<&NodeName> {
         let runs_on = |member: &Member, node| member.name.as_ref() == Some(node) && member.is_running();
@@ -219,18 +219,18 @@ impl Site<'_> {
     }
 
     fn long_maintenance(&self, roster: &Roster) -> Problem {
-        let remedy = match (self.absent_node(roster), self.route.nodes.first()) {
+        let fix = match (self.absent_node(roster), self.route.nodes.first()) {
             (Some(node), _) if !has_cluster_key(roster, node) => {
                 format!("run `scrimp undrain` on {node}, or `scrimp revoke --force` if that is gone for good")
             }
             (Some(node), _) | (None, Some(node)) => format!("run `scrimp undrain` on {node}"),
             (None, None) => "run `scrimp undrain` on its machine".to_owned(),
         };
-        self.problem(format!("{self} has been in maintenance for more than an hour")).with_remedy(remedy)
+        self.problem(format!("{self} has been in maintenance for more than an hour")).with_fix(fix)
     }
 
-    /// Returns the hint for a site that has no ready backend.
-    fn no_backend_remedy(&self, roster: &Roster, pools: &Pools) -> String {
+    /// Returns the suggested fix for a site that has no ready backend.
+    fn no_backend_fix(&self, roster: &Roster, pools: &Pools) -> String {
         if let Some(id) = pools.closed_id(self.route) {
             return format!(
                 "it is protected, so it stays closed. Start its application again, or run `scrimp open {id}` to send its \
@@ -268,8 +268,8 @@ impl Site<'_> {
         };
 
         if pool.backends.is_empty() {
-            let remedy = self.no_backend_remedy(roster, pools);
-            return Some((NO_BACKEND, self.problem(format!("{subject} has no ready backend")).with_remedy(remedy)));
+            let fix = self.no_backend_fix(roster, pools);
+            return Some((NO_BACKEND, self.problem(format!("{subject} has no ready backend")).with_fix(fix)));
         }
 
         if self.is_down(pools) {
@@ -278,8 +278,8 @@ impl Site<'_> {
                 Some(cause) => self.problem(Failure::from(cause).context(text)),
                 None => self.problem(text),
             };
-            let remedy = "check that the application runs, and that this balancer can reach it";
-            return Some((LAST_RESORT, problem.with_remedy(remedy)));
+            let fix = "check that the application runs, and that this balancer can reach it";
+            return Some((LAST_RESORT, problem.with_fix(fix)));
         }
 
         let symptoms = pools.findings.symptoms.iter().filter(|((app, node), _)| self.has(app, node));
@@ -308,26 +308,26 @@ impl Site<'_> {
         let nodes = list_names(backends.iter().map(|backend| &backend.node_name));
         if conditions().all(|condition| condition.reason == HealthReason::CheckTimesOut) {
             let text = format!("the health check of {self} does not respond in time: its timeout is at most 2 s");
-            let remedy = format!("run `scrimp status` on {nodes}, and check what the page of `health` waits for");
-            return Some(self.problem(text).with_remedy(remedy));
+            let fix = format!("run `scrimp status` on {nodes}, and check what the page of `health` waits for");
+            return Some(self.problem(text).with_fix(fix));
         }
 
         let problem = self.problem(format!("{self} does not respond in time"));
-        Some(problem.with_remedy(format!("check whether it is busy or stuck on {nodes}")))
+        Some(problem.with_fix(format!("check whether it is busy or stuck on {nodes}")))
     }
 
     fn describe(&self, symptom: &Symptom, node: &NodeName) -> (Kind, Problem) {
         let read_log = "read `scrimp errors` and its log, and check its last deploy and the services that it needs";
-        let (kind, text, remedy) = match symptom {
+        let (kind, text, fix) = match symptom {
             Symptom::SmokeTestFails(page) => (APP_ERRORS, format!("is failing: {page}"), read_log),
             Symptom::SmokeTestHangs(page) => (APP_ERRORS, format!("does not respond in time: {page}"), read_log),
             Symptom::PageFails(page, _) => (PAGE_ERRORS, format!("is failing: {page}"), read_log),
             Symptom::Full { percent, has_challenge } => {
-                let remedy = match has_challenge {
+                let fix = match has_challenge {
                     true => "if these clients are not crawlers, add a backend or raise `connections`",
                     false => "set `challenge = true`, so that visitors go before crawlers, or add a backend",
                 };
-                (OVERLOAD, format!("is overloaded: {percent} % of requests found no room"), remedy)
+                (OVERLOAD, format!("is overloaded: {percent} % of requests found no room"), fix)
             }
             Symptom::PilingUp { percent } => (
                 OVERLOAD,
@@ -336,7 +336,7 @@ impl Site<'_> {
             ),
         };
 
-        let problem = self.problem(format!("{self} {text}")).with_remedy(remedy);
+        let problem = self.problem(format!("{self} {text}")).with_fix(fix);
         match symptom {
             Symptom::PageFails(_, Some(page)) => (kind, problem.awaits(Awaited::Page(page.clone()))),
             // A page without a name cannot be recognized later, so the best evidence is any response of the site.

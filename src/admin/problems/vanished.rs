@@ -29,6 +29,6 @@ fn problem(member: &Member, reported_nodes: &[&NodeName]) -> Option<Problem> {
     let text = format!("{role} {name} ({ip}) has vanished without leaving the cluster, and is down since {since}");
     // Suggest a fix for both a failed machine and one that was removed on purpose. A backend cannot tell them apart,
     // because it does not get the list of removed nodes.
-    let remedy = "check its machine and start scrimp there, or wait an hour if it was removed on purpose";
-    Some(Problem::new(name, text).with_remedy(remedy).quoted(reported_nodes.contains(&name)))
+    let fix = "check its machine and start scrimp there, or wait an hour if it was removed on purpose";
+    Some(Problem::new(name, text).with_fix(fix).quoted(reported_nodes.contains(&name)))
 }

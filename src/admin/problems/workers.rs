@@ -48,7 +48,7 @@ fn failing(instance: &WorkerInstance<'_>) -> Problem {
     let WorkerInstance { worker, node, .. } = instance;
     let name = &worker.name;
     Problem::new(format_args!("{name} of {node}"), format!("the worker {name} on {node} keeps exiting"))
-        .with_remedy(format!("run `scrimp status` and `journalctl -t {name}` on {node}"))
+        .with_fix(format!("run `scrimp status` and `journalctl -t {name}` on {node}"))
         .owned_by(instance.key().into())
         .awaits(Awaited::Worker(name.clone(), (*node).clone()))
 }
@@ -62,10 +62,9 @@ fn missing(name: &ProgramName, node: &NodeName, member: Option<&Member>, known: 
         _ => "is down",
     };
 
-    let remedy =
-        "start scrimp there, or deploy to a machine with the same permissions. `scrimp revoke` forgets a machine";
+    let fix = "start scrimp there, or deploy to a machine with the same permissions. `scrimp revoke` forgets a machine";
     Problem::new(format_args!("{name} of {node}"), format!("no machine runs the worker {name}: {node} {cause}"))
-        .with_remedy(remedy)
+        .with_fix(fix)
         .owned_by(known.key(name, node).into())
         .awaits(Awaited::Worker(name.clone(), node.clone()))
 }

@@ -126,13 +126,13 @@ pub(crate) async fn test_stores(config: &Config) -> Result<(), ExitReason> {
     }
 
     let mut test = Command::new(this_program());
-    let mut hint = String::new();
+    let mut fix = String::new();
     if let Some((manager, user)) = Manager::of(Role::Balancer).zip(users::user(BALANCER_USER)) {
         let file = manager.variables_file();
         let text = std::fs::read_to_string(file).unwrap_or_default();
         let variables = parse_variables(&text).map_err(|line| anyhow!("{file}:{line}: expected NAME=value"))?;
         test.uid(user.id).gid(user.group).current_dir("/").env_clear().env("HOME", "/var/lib/scrimp").envs(variables);
-        hint = format!(
+        fix = format!(
             ". The test ran as the service does: as the user {BALANCER_USER}, with the variables in {file}, and without \
              those of this shell or your ~/.aws"
         );
@@ -141,7 +141,7 @@ pub(crate) async fn test_stores(config: &Config) -> Result<(), ExitReason> {
     test.args(["seeds", "--test", "--cluster", config.cluster.name.as_str()]);
     test.args(config.cluster.seed_urls().flat_map(|url| ["--seed", url]));
     if !test.status().await.context("cannot run `scrimp seeds --test`")?.success() {
-        return Err(anyhow!("a seed store has failed the test, so nothing was changed{hint}").into());
+        return Err(anyhow!("a seed store has failed the test, so nothing was changed{fix}").into());
     }
 
     Ok(())

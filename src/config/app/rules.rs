@@ -191,5 +191,5 @@ fn read_users(file: &Path) -> Result<String, String> {
         return Err(format!("{shown} is not a regular file: specify a file with lines from `scrimp password NAME`"));
     }
 
-    source::read_text(file).map_err(|error| format!("cannot read {shown}: {error}{}", source::unreadable_hint(file)))
+    source::read_text(file).map_err(|error| format!("cannot read {shown}: {error}{}", source::unreadable_fix(file)))
 }

@@ -287,7 +287,7 @@ fn describe(name: &Hostname, mismatch: &Mismatch, provider: &str) -> Problem {
     };
 
     let message = format!("clients do not see the records of {name} at {provider}: {cause}");
-    Problem::new(name, message).with_remedy(format!("{fix}, then run `scrimp reload`")).logged_again_with(fix)
+    Problem::new(name, message).with_fix(format!("{fix}, then run `scrimp reload`")).logged_again_with(fix)
 }
 
 #[cfg(test)]

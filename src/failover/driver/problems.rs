@@ -55,26 +55,26 @@ fn describe(warning: &Warning, all: &[Warning], settings: &Settings) -> (Kind, P
         Warning::Slow { target } => {
             let name = provider_name(target, settings);
             let problem = Problem::new(&name, format!("{}: the provider {name} does not respond", impact(target)));
-            (PROVIDER, problem.with_remedy("check the provider's state and this machine's network"))
+            (PROVIDER, problem.with_fix("check the provider's state and this machine's network"))
         }
 
         Warning::ForeignRecord { name, address } => {
             let message = format!("{name} has a record for {address}, where no web server responds");
             let fix = "remove it by hand, because scrimp changes only its own records";
-            (DEAD_RECORD, Problem::new(format!("{address} of {name}"), message).with_remedy(fix))
+            (DEAD_RECORD, Problem::new(format!("{address} of {name}"), message).with_fix(fix))
         }
 
         Warning::LastRecord { name, address } => {
             let message = format!("the last A record of {name} leads to {address}, where no balancer is ready");
             let fix = "add an IPv4 address to lb.public-addresses of a balancer, or remove the record by hand";
-            (DEAD_RECORD, Problem::new(format!("{address} of {name}"), message).with_remedy(fix))
+            (DEAD_RECORD, Problem::new(format!("{address} of {name}"), message).with_fix(fix))
         }
 
         Warning::Unverified { target, address, name } => {
             let message =
                 format!("{target} leads to {address}, which responds as the ready balancer {name} but is not a member");
             let fix = "repair the gossip between the balancers, or remove the record or move the floating IP by hand";
-            (UNVERIFIED, Problem::new(format!("{address} of {target}"), message).with_remedy(fix))
+            (UNVERIFIED, Problem::new(format!("{address} of {target}"), message).with_fix(fix))
         }
 
         Warning::ForeignServer { address, holder } => {
@@ -85,7 +85,7 @@ fn describe(warning: &Warning, all: &[Warning], settings: &Settings) -> (Kind, P
                 holder.machine.0
             );
             let fix = "stop its web server or assign the address to a balancer, or correct lb.floating-ip.address";
-            (FOREIGN_SERVER, Problem::new(address, message).with_remedy(fix))
+            (FOREIGN_SERVER, Problem::new(address, message).with_fix(fix))
         }
 
         Warning::Partition { target, other, pause } => {
@@ -94,7 +94,7 @@ fn describe(warning: &Warning, all: &[Warning], settings: &Settings) -> (Kind, P
                 pause.as_secs()
             );
             let problem = Problem::new(format!("{other} and {target}"), message);
-            (PARTITION, problem.with_remedy("repair the network between the two balancers"))
+            (PARTITION, problem.with_fix("repair the network between the two balancers"))
         }
     }
 }
@@ -117,7 +117,7 @@ pub(super) fn set_long_ttls(ttls: &BTreeMap<RecordSet, u32>, settings: &Settings
 
     LONG_TTL.set(too_long.map(|(set, ttl)| {
         let message = format!("the {set} have a TTL of {ttl} s, which delays a failover by that long");
-        Problem::new(set, message).with_remedy(format!("set their TTL at the provider to {wanted} s, as in lb.dns.ttl"))
+        Problem::new(set, message).with_fix(format!("set their TTL at the provider to {wanted} s, as in lb.dns.ttl"))
     }));
 }
 
@@ -142,13 +142,13 @@ pub(super) fn failure(impact: &str, provider: String, error: &ProviderError, ret
     } else {
         format!("run `scrimp reload` to retry now ({attempt})")
     };
-    let fix = match &error.remedy {
-        Some(remedy) => format!("{remedy}; then {retry}"),
+    let fix = match &error.fix {
+        Some(fix) => format!("{fix}; then {retry}"),
         None => retry,
     };
 
     // Log each new error, but not each new time of the next attempt.
-    Problem::new(provider, format!("{impact}: {error}")).with_remedy(fix).logged_again_with(&error.message)
+    Problem::new(provider, format!("{impact}: {error}")).with_fix(fix).logged_again_with(&error.message)
 }
 
 /// Says what scrimp cannot do while the API of the DNS or cloud provider for `target` fails. The message omits the DNS

@@ -49,7 +49,7 @@ pub fn update(holders: &Holders, own: &[IpAddr], roster: &Roster) -> Vec<(IpAddr
             let message =
                 format!("the floating IP {addresses} does not respond to {names}, although this balancer holds it");
             let fix = "assign it again at the provider, and check the firewall for that address";
-            Some(Problem::new(first, message).with_remedy(fix))
+            Some(Problem::new(first, message).with_fix(fix))
         }
         _ => None,
     };

@@ -323,7 +323,7 @@ impl Core {
         let me = self.foca.identity().addr;
         if self.settings.is_auto && me.ip().is_loopback() {
             let text = "this machine has no network address yet, so other machines cannot reach this node";
-            return Some(Problem::new("address", text).with_remedy("connect it to a network, or set node.advertise"));
+            return Some(Problem::new("address", text).with_fix("connect it to a network, or set node.advertise"));
         }
 
         if self.joining.has_joined {
@@ -333,7 +333,7 @@ impl Core {
         let text = format!(
             "this node advertises {me}, but other members see it at {foreign}, which this machine does not have"
         );
-        Some(Problem::new("address", text).with_remedy(
+        Some(Problem::new("address", text).with_fix(
             "set node.advertise to that address and port, if a router or container host forwards UDP and TCP",
         ))
     }

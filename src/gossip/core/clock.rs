@@ -121,7 +121,7 @@ impl Core {
         let direction = if sample.own >= sample.reported { "ahead of" } else { "behind" };
 
         let text = format!("the clock of this machine is {minutes} min {direction} that of {name}");
-        Some(Problem::new("clock", text).with_remedy(
+        Some(Problem::new("clock", text).with_fix(
             "set the wrong one, for example with `timedatectl set-ntp true`, or certificates and S3 stores may fail",
         ))
     }

@@ -197,18 +197,18 @@ impl Core {
         let refused = self.key_problems.refused.map(|Refused { by, reason, .. }| match reason {
             Refusal::Removed => {
                 Problem::new("key", format!("this node was removed from the cluster, says the balancer at {by}"))
-                    .with_remedy(format!("to join again, {renew}"))
+                    .with_fix(format!("to join again, {renew}"))
             }
             Refusal::KeyDeleted => {
                 Problem::new("key", format!("the balancer at {by} no longer accepts the key of this node"))
-                    .with_remedy(renew)
+                    .with_fix(renew)
             }
             Refusal::InvitationFull => {
                 let text = format!(
                     "the balancer at {by} has seen {INVITATION_KEYS_MAX} other machines with this node's reusable \
                      invitation within a day"
                 );
-                Problem::new("key", text).with_remedy(
+                Problem::new("key", text).with_fix(
                     "join with another invitation. If this one has leaked, revoke it with `scrimp revoke` on a balancer",
                 )
             }
@@ -249,9 +249,11 @@ fn clone_problem(runs: &[&Peer]) -> Option<Problem> {
 
     let name = &runs.first()?.trust.pass.as_ref()?.node.name;
     let text = format!("two machines use the key of {name}, at {one} and at {other}");
-    Some(Problem::new(name, text).with_remedy(format!(
-        "give a copy its own key with `scrimp invite`, or after a theft run `scrimp revoke {name}`"
-    )))
+    Some(
+        Problem::new(name, text).with_fix(format!(
+            "give a copy its own key with `scrimp invite`, or after a theft run `scrimp revoke {name}`"
+        )),
+    )
 }
 
 impl Peer {

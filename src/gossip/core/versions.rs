@@ -106,8 +106,8 @@ fn or_mismatch(firewall: Failure, name: &str, version: Option<&Release>) -> Fail
 
     let other = mismatch(name, version);
 
-    let first = firewall.remedy().unwrap_or_default();
-    let second = other.remedy().unwrap_or_default();
+    let first = firewall.fix().unwrap_or_default();
+    let second = other.fix().unwrap_or_default();
     Failure::new(format!("{} ({})", firewall.description(), other.description()), format!("{first}, or else {second}"))
 }
 

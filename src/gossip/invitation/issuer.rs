@@ -290,7 +290,7 @@ impl Issuer {
     pub(crate) fn problems(&self, now: Instant) -> Vec<Problem> {
         let problem = |Refused { id, from, refusal, .. }: &Refused| {
             let (reason, hint) = refusal.explain();
-            Problem::new(id, format!("invitation {id} was refused for {from}: {reason}")).with_remedy(hint)
+            Problem::new(id, format!("invitation {id} was refused for {from}: {reason}")).with_fix(hint)
         };
         self.refused.iter().filter(|refused| refused.until > now).map(problem).collect()
     }

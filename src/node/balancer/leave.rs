@@ -239,11 +239,11 @@ impl Task {
 
         let mut left = problem(GONE_TEXT);
         if self.drain.get().is_some() {
-            left = left.with_remedy("run `scrimp undrain` to bring it back");
+            left = left.with_fix("run `scrimp undrain` to bring it back");
         }
         LEFT.set((stage == Stage::Gone).then_some(left));
 
-        let stuck = problem(STUCK_TEXT).with_remedy("look at `scrimp status` on all balancers");
+        let stuck = problem(STUCK_TEXT).with_fix("look at `scrimp status` on all balancers");
         STUCK.set((stage == Stage::Stuck).then_some(stuck));
     }
 }

@@ -200,7 +200,7 @@ impl Finder {
 
         NO_ADDRESS.set((settings.is_on() && addresses.is_empty()).then(|| {
             Problem::new("lb.public-addresses", "this balancer finds no public address of its own")
-                .with_remedy("set lb.public-addresses to the addresses at which clients reach this machine")
+                .with_fix("set lb.public-addresses to the addresses at which clients reach this machine")
         }));
 
         self.witnessed.send_if_new(witness::update(&self.holders.get(), &addresses, &self.roster.get()));

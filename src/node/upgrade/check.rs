@@ -224,14 +224,14 @@ impl Reached {
         let mut served = self.backends.iter().flatten();
         if let Some((app, node)) = served.find(|(app, node)| !offered.contains(&(app, node)) && is_remote(app)) {
             let reason = cause_of_absence(pools, |other| other == app);
-            let hint = version_hint(roster, node);
-            return Err(Obstacle::Pending(format!("it does not reach {app} on {node}{reason}{hint}{TRY_AGAIN}")));
+            let fix = version_fix(roster, node);
+            return Err(Obstacle::Pending(format!("it does not reach {app} on {node}{reason}{fix}{TRY_AGAIN}")));
         }
 
         let Some(missing) = self.tunnels.difference(tunnels).next() else { return Ok(()) };
         let member = roster.members.iter().find(|one| one.pass.as_ref().is_some_and(|pass| pass.digest() == *missing));
         Err(Obstacle::Pending(match member.and_then(|member| member.name.as_ref()) {
-            Some(node) => format!("{node} has no tunnel to it{}{TRY_AGAIN}", version_hint(roster, node)),
+            Some(node) => format!("{node} has no tunnel to it{}{TRY_AGAIN}", version_fix(roster, node)),
             None => format!("a backend that had a tunnel does not respond to it{TRY_AGAIN}"),
         }))
     }
@@ -249,7 +249,7 @@ impl Reached {
                 Some(Outcome::TlsFails(_)) if !has_old_trials && self.has_same_tls_settings => continue,
                 Some(Outcome::AppFails(cause) | Outcome::TlsFails(cause)) => cause,
                 Some(Outcome::PathFails(cause) | Outcome::Incompatible(cause)) => {
-                    &format!("{cause}{}", version_hint(roster, &backend.node_name))
+                    &format!("{cause}{}", version_fix(roster, &backend.node_name))
                 }
                 Some(Outcome::NeedsTunnel) => "a firewall blocks the port",
                 None => "the connection does not open in time",
@@ -308,7 +308,7 @@ fn cause_of_absence(pools: &Pools, is_missing: impl Fn(&AppName) -> bool) -> Str
 }
 
 /// Returns a sentence with both versions if `node` runs another one, or else an empty string.
-fn version_hint(roster: &Roster, node: &NodeName) -> String {
+fn version_fix(roster: &Roster, node: &NodeName) -> String {
     let mut runs = roster.last_runs().filter(|member| member.name.as_ref() == Some(node));
     match runs.find_map(|member| member.version.as_ref()) {
         Some(version) if version.as_str() != VERSION => format!(

@@ -398,7 +398,7 @@ impl Prices {
 pub(super) fn refusal() -> Refusal {
     Refusal {
         reason: format!("the applications of its node would take more than {} MiB on the balancer", BUDGET_BYTES >> 20),
-        remedy: "give them fewer paths, rules, headers and rates, or move some to another backend",
+        fix: "give them fewer paths, rules, headers and rates, or move some to another backend",
     }
 }
 
@@ -421,7 +421,7 @@ pub fn check_overlap(settings: &PoolSettings, node: NodeId, offered: &[&App], pr
 fn overlap_refusal() -> Refusal {
     Refusal {
         reason: "its old and its new rules together would take too much memory on the balancer".to_owned(),
-        remedy: "first deploy a release with fewer rules",
+        fix: "first deploy a release with fewer rules",
     }
 }
 

@@ -36,7 +36,7 @@ const EXPIRED_MAX: usize = 1024;
 /// gone.
 const RETURN_MAX: Duration = Duration::from_secs(600);
 
-/// The hint for two applications that claim the same route.
+/// The suggested fix for two applications that claim the same route.
 const SHARE: &str = "give one of the two applications another listen port, domain or path";
 
 /// Listen port, transport, host and path prefix of a route.
@@ -398,10 +398,10 @@ impl<'a> RouteBuilder<'a> {
             if let Some(local) = local_ports.get(&(listen, transport.ip_protocol())) {
                 let reason =
                     format!("port {listen} is not opened on the balancer's machine: application {} has it", local.name);
-                self.refuse(&claims, &Refusal { reason, remedy: CHOOSE_PORT });
+                self.refuse(&claims, &Refusal { reason, fix: CHOOSE_PORT });
             } else if transport != Transport::Udp && transports.get(&listen) != Some(&transport) {
                 let reason = format!("port {listen} is already served with another protocol");
-                self.refuse(&claims, &Refusal { reason, remedy: SHARE });
+                self.refuse(&claims, &Refusal { reason, fix: SHARE });
             } else {
                 self.add_route(key, claims);
             }
@@ -990,7 +990,7 @@ fn choose_owner(claims: &Claims, last_owner: Option<&AppName>, former_owner: Opt
 
 /// Returns the reason for refusing any other application that claims the route `key`: it already belongs to `owner`.
 pub(super) fn belongs_to(key: &RouteKey, owner: &AppName) -> Refusal {
-    Refusal { reason: format!("{} belongs to application {owner}", describe(key)), remedy: SHARE }
+    Refusal { reason: format!("{} belongs to application {owner}", describe(key)), fix: SHARE }
 }
 
 pub(super) fn describe((listen, transport, domain, path): &RouteKey) -> String {

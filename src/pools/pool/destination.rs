@@ -40,21 +40,21 @@ impl Destination {
     }
 }
 
-/// The reason for a refusal and a hint for the fix, as text for the user.
+/// The reason for a refusal and a suggested fix, as text for the user.
 #[derive(Debug, Clone)]
 pub(super) struct Refusal {
     pub(super) reason: String,
-    pub(super) remedy: &'static str,
+    pub(super) fix: &'static str,
 }
 
 impl Refusal {
     /// Completes this refusal of an offer with the node and the application that it concerns.
     pub(super) fn of(self, node: NodeId, app: &AppName) -> Refused {
-        Refused { node, app: app.clone(), reason: self.reason, remedy: self.remedy }
+        Refused { node, app: app.clone(), reason: self.reason, fix: self.fix }
     }
 }
 
-/// The hint for an application whose port conflicts with a listen port.
+/// The suggested fix for an application whose port conflicts with a listen port.
 pub(super) const CHOOSE_PORT: &str = "choose another `listen` or `port` for one of the two";
 
 const CHOOSE_OWN_PORT: &str = "choose another `listen` or `port` for the application";
@@ -143,7 +143,7 @@ impl<'a> ClusterMap<'a> {
     pub(super) fn destination(&self, member: &Member, app: &App) -> Result<Destination, Refusal> {
         let ip = unwrap_ipv4(member.address.ip());
         let address = SocketAddr::new(ip, app.port.get());
-        let refuse = |reason: String, remedy| Err(Refusal { reason, remedy });
+        let refuse = |reason: String, fix| Err(Refusal { reason, fix });
 
         if let Some(kind) = forbidden(ip) {
             return refuse(format!("{ip} {kind}"), ADVERTISE);
@@ -199,6 +199,6 @@ impl<'a> ClusterMap<'a> {
             None => return Ok(Destination(SocketAddr::new(member.address.ip(), app.port.get()))),
         };
 
-        Err(Refusal { reason, remedy: "correct the list in `backends`" })
+        Err(Refusal { reason, fix: "correct the list in `backends`" })
     }
 }

@@ -153,7 +153,7 @@ pub struct Unreachable {
 }
 
 impl Unreachable {
-    /// Returns the error, with its likely cause and a hint for the fix.
+    /// Returns the error, with its likely cause and a suggested fix.
     #[must_use]
     pub fn reason(&self) -> Failure {
         match self.failure {

@@ -316,6 +316,6 @@ fn with_port(route: &Route, port: Port) -> RouteKey {
     (port, route.transport, route.domain.clone(), route.path.clone())
 }
 
-fn needed_for_https(port: Port, app: &AppName, remedy: &'static str) -> Refusal {
-    Refusal { reason: format!("port {port} is needed for HTTPS of application {app}"), remedy }
+fn needed_for_https(port: Port, app: &AppName, fix: &'static str) -> Refusal {
+    Refusal { reason: format!("port {port} is needed for HTTPS of application {app}"), fix }
 }

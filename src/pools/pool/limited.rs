@@ -56,22 +56,22 @@ impl<'a> LimitedOffers<'a> {
     /// the port at which the balancers would listen and the port at which the application runs.
     pub(super) fn check(&self, map: &ClusterMap<'_>, member: &Member, app: &App) -> Result<(), Refusal> {
         let Some(pass) = &member.pass else { return Ok(()) };
-        let refuse = |what: &str, remedy| {
+        let refuse = |what: &str, fix| {
             Err(Refusal {
                 reason: format!("its node was invited only for {}, {what}", pass.permissions.offers_text()),
-                remedy,
+                fix,
             })
         };
 
         if let Some(part) = pass.forbidden(app).first() {
-            let remedy = if app.is_internal() {
+            let fix = if app.is_internal() {
                 INVITE_TO_OFFER
             } else if pass.permissions.lacks_internal(app) {
                 "add internal = true to the application"
             } else {
                 INVITE
             };
-            return refuse(&format!("not for {part}"), remedy);
+            return refuse(&format!("not for {part}"), fix);
         }
 
         if !member.is_limited() || app.is_internal() {

@@ -623,6 +623,6 @@ fn allow_refusal(allow: &Allow, ip: IpAddr, claim: &str) -> Refusal {
     let backends = if has_networks { format!("a backend at {ip}") } else { "backends".to_owned() };
     Refusal {
         reason: format!("lb.allow does not let {backends} claim {claim}"),
-        remedy: "allow it in lb.allow of the balancer, or have the application ask for something else",
+        fix: "allow it in lb.allow of the balancer, or have the application ask for something else",
     }
 }

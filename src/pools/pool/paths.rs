@@ -129,7 +129,7 @@ impl<'a> Paths<'a> {
         let port = alias_port(self.inputs.machine.has_low_ports);
         let address = self.aliases.assign(self.inputs, &target).ok_or_else(|| Refusal {
             reason: format!("it needs the tunnel, but another program has port {port} on the balancer's machine"),
-            remedy: "find that program with `ss -ltunp`, and stop it",
+            fix: "find that program with `ss -ltunp`, and stop it",
         })?;
 
         let address = if app.is_internal() { SocketAddr::new(address.ip(), 0) } else { address };

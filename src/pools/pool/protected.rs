@@ -371,7 +371,7 @@ fn closed_to_rivals(key: &RouteKey, entry: &Protection) -> Refusal {
         entry.id(),
         entry.app
     );
-    Refusal { reason, remedy: "run that command, or protect this application too" }
+    Refusal { reason, fix: "run that command, or protect this application too" }
 }
 
 /// Whether a broader route can exist. A route for a whole port has none, and its port closes with it.

@@ -21,7 +21,7 @@ pub(super) fn refuse_rivals(
     let reason = format!(
         "port {PORT} is needed for the readiness checks of balancers, because [lb.dns] or [lb.floating-ip] is set"
     );
-    let refusal = Refusal { reason, remedy: "give the application another listen port" };
+    let refusal = Refusal { reason, fix: "give the application another listen port" };
 
     for (_, rivals) in claims.extract_if(.., |key, _| (key.0, key.1) == (PORT, Transport::Tcp)) {
         builder.refuse(&rivals, &refusal);
@@ -29,7 +29,7 @@ pub(super) fn refuse_rivals(
     builder.http_ports.push(PORT);
 
     if let Some(local) = local_ports.remove(&(PORT, IpProtocol::Tcp)) {
-        let refusal = Refusal { remedy: "run the application at another port", ..refusal };
+        let refusal = Refusal { fix: "run the application at another port", ..refusal };
         builder.refused.extend(local.node.map(|node| refusal.of(node, &local.name)));
     }
 }

@@ -12,8 +12,8 @@ use scrimp_model::tunnel::SOCKET_PORT;
 use super::budget::{self, Prices};
 use super::destination::Refusal;
 
-/// The hint for an application that requires a setting of a newer version.
-pub const UPGRADE_HINT: &str = "upgrade scrimp on the balancer, or remove the newer setting from the application";
+/// The suggested fix for an application that requires a setting of a newer version.
+pub const UPGRADE_FIX: &str = "upgrade scrimp on the balancer, or remove the newer setting from the application";
 
 /// The suggested fix that is shown when a balancer refuses an application because its settings contradict each other.
 const CORRECT: &str = "run `scrimp check` on that node, and use the same version of scrimp there and on the balancer";
@@ -109,12 +109,12 @@ fn judge(offers: &KeyOffers, prices: Prices, is_limited: bool) -> Refusals {
 
         if slow.iter().any(has_port) {
             let reason = format!("a bcrypt cost above {WORKER_COST_MAX} at its port would stall nginx or HAProxy");
-            Some(Verdict::Excluded(Refusal { reason, remedy: HASH_AGAIN }))
+            Some(Verdict::Excluded(Refusal { reason, fix: HASH_AGAIN }))
         } else if excess.contains(&(node, &app.name, app.port)) {
             Some(Verdict::Excluded(budget::refusal()))
         } else if !app.settings.has_auth() && !app.is_internal() && with_auth.iter().any(is_same_program) {
             let reason = "its program has auth elsewhere, and a template passes on forged identity headers".to_owned();
-            Some(Verdict::Unusable(Refusal { reason, remedy: "use lb.mode = \"proxy\"" }))
+            Some(Verdict::Unusable(Refusal { reason, fix: "use lb.mode = \"proxy\"" }))
         } else {
             unusable(&app.as_balanced()).map(Verdict::Unusable)
         }
@@ -131,10 +131,8 @@ fn has_slow_hash(app: &App) -> bool {
 pub(super) fn unusable(app: &App) -> Option<Refusal> {
     if app.settings.unknown_tags(true).next().is_some() {
         let reason = "it requires a setting that this balancer's version does not know".to_owned();
-        return Some(Refusal { reason, remedy: UPGRADE_HINT });
+        return Some(Refusal { reason, fix: UPGRADE_FIX });
     }
 
-    app.check()
-        .first()
-        .map(|error| Refusal { reason: format!("its settings are not valid ({error})"), remedy: CORRECT })
+    app.check().first().map(|error| Refusal { reason: format!("its settings are not valid ({error})"), fix: CORRECT })
 }

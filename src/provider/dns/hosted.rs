@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 
 pub use self::service::Service;
 use self::service::{Confirmation, List, Listed, NewRecord, Write, Zones};
-use super::{Listing, REJECTION_HINT, RecordSet, Value, Values, Zone, cname_error, conflict, possible_zones};
+use super::{Listing, REJECTION_FIX, RecordSet, Value, Values, Zone, cname_error, conflict, possible_zones};
 use crate::api::{Api, Endpoint};
 use crate::json_api::{JsonApi, Reply};
 use crate::{ErrorKind, ProviderError, TokenFile};
@@ -44,7 +44,7 @@ pub(super) struct Hosted {
 
 impl Hosted {
     pub(super) fn new(service: &'static Service, token: TokenFile) -> Self {
-        let api = Api::new(service.name, Endpoint(service.endpoint.to_owned()), REJECTION_HINT);
+        let api = Api::new(service.name, Endpoint(service.endpoint.to_owned()), REJECTION_FIX);
         Self { service, json: JsonApi::new(api, token, &service.dialect) }
     }
 

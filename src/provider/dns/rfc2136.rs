@@ -256,7 +256,7 @@ impl NameServer {
             None => Ok((answer, verifier.is_some_and(|mut verifier| verifier.verify(&bytes).is_ok()))),
             Some(TsigError::BadTime) => {
                 let message = format!("the clocks of this machine and of {} differ by over {FUDGE} s", self.endpoint);
-                Err(ProviderError::new(ErrorKind::Refused, message).with_remedy("set both clocks, for example by NTP"))
+                Err(ProviderError::new(ErrorKind::Refused, message).with_fix("set both clocks, for example by NTP"))
             }
             // Knot DNS responds with BADKEY even to a valid key if none of its access rules allows the update. So tell
             // the user that the key lacks write access.
@@ -267,7 +267,7 @@ impl NameServer {
 
     pub(super) fn unavailable(&self, fault: &str) -> ProviderError {
         ProviderError::new(ErrorKind::Unavailable, format!("the name server {} {fault}", self.endpoint))
-            .with_remedy("check lb.dns.endpoint, the server's log, and that its TCP port is open to this machine")
+            .with_fix("check lb.dns.endpoint, the server's log, and that its TCP port is open to this machine")
     }
 
     fn unsigned(&self) -> ProviderError {
@@ -276,7 +276,7 @@ impl NameServer {
 
     fn read_only(&self) -> ProviderError {
         let error = self.token.refusal(&format!("has no write access at the name server {}", self.endpoint));
-        error.with_remedy("allow updates with this key in the server's configuration")
+        error.with_fix("allow updates with this key in the server's configuration")
     }
 
     fn not_primary(&self, zone: &str) -> ProviderError {
@@ -284,7 +284,7 @@ impl NameServer {
             ErrorKind::Refused,
             format!("the name server {} does not serve the zone {zone}", self.endpoint),
         )
-        .with_remedy("set lb.dns.endpoint to the primary name server of the zone")
+        .with_fix("set lb.dns.endpoint to the primary name server of the zone")
     }
 }
 

@@ -17,7 +17,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep};
 
-use super::{Listing, REJECTION_HINT, RecordSet, Value, Values, Zone, cname_error, conflict, possible_zones};
+use super::{Listing, REJECTION_FIX, RecordSet, Value, Values, Zone, cname_error, conflict, possible_zones};
 use crate::api::{Api, Endpoint, retry_after, status_and};
 use crate::aws::{self, Signer};
 use crate::{ErrorKind, ProviderError};
@@ -160,7 +160,7 @@ impl Route53 {
 
             if found.len() > 1 {
                 let error = self.api().await.error(ErrorKind::Refused, &format!("has several public zones {zone}"));
-                return Err(error.with_remedy("delete the hosted zones to which the domain is not delegated"));
+                return Err(error.with_fix("delete the hosted zones to which the domain is not delegated"));
             }
 
             return Ok(Some(Zone { name: zone.to_owned(), id: bare_id(&first.id), ttl: None }));
@@ -286,7 +286,7 @@ impl Route53 {
             if has_routing_policy || (is_wanted && listed.alias_target.is_some()) {
                 let message = format!("{name} has an alias or a routing policy at Route 53, so scrimp leaves it alone");
                 let error = ProviderError::new(ErrorKind::Refused, message);
-                return Err(error.with_remedy("replace them by simple records, or remove the name from lb.dns.names"));
+                return Err(error.with_fix("replace them by simple records, or remove the name from lb.dns.names"));
             }
 
             if is_wanted {
@@ -332,7 +332,7 @@ impl Route53 {
                 Some(endpoint) => Some(endpoint.clone()),
                 None => aws::region_and_endpoint().await.1.and_then(|url| url.parse().ok()),
             };
-            Api::new("Route 53", endpoint.unwrap_or_else(|| Endpoint(ENDPOINT.to_owned())), REJECTION_HINT)
+            Api::new("Route 53", endpoint.unwrap_or_else(|| Endpoint(ENDPOINT.to_owned())), REJECTION_FIX)
         };
         self.api.get_or_init(create).await
     }
@@ -360,7 +360,7 @@ fn explain(api: &Api, response: &Response<Bytes>, body: &str, quoted: &str) -> P
             api.error(ErrorKind::Conflict, &format!("has made another change first ({detail})"))
         }
         _ if response.status() == StatusCode::FORBIDDEN => {
-            api.error(ErrorKind::Refused, &format!("refuses this machine's credentials ({detail})")).with_remedy(
+            api.error(ErrorKind::Refused, &format!("refuses this machine's credentials ({detail})")).with_fix(
                 "allow its role route53:ListHostedZonesByName, ListResourceRecordSets, ChangeResourceRecordSets and GetChange",
             )
         }

@@ -1,4 +1,4 @@
-//! Code shared by the clients of the cloud providers' floating IP APIs: pagination, ids and hints.
+//! Code shared by the clients of the cloud providers' floating IP APIs: pagination, ids and suggested fixes.
 
 use serde::de::DeserializeOwned;
 
@@ -7,8 +7,8 @@ use crate::api::Api;
 use crate::json_api::JsonApi;
 use crate::{ErrorKind, ProviderError};
 
-/// The hint that the user gets when the API for a floating address rejects a request.
-pub(super) const REJECTION_HINT: &str =
+/// The suggested fix that the user gets when the API for a floating address rejects a request.
+pub(super) const REJECTION_FIX: &str =
     "check [lb.floating-ip], and that the address and this machine are in the same project and region";
 
 /// The effect of the provider's asynchronous action, for error messages.
@@ -40,7 +40,7 @@ pub(super) async fn list<P: DeserializeOwned, T>(
 
 pub(super) fn too_many_pages(api: &Api) -> ProviderError {
     api.error(ErrorKind::Refused, &format!("has a list of more than {PAGES_MAX} pages"))
-        .with_remedy("move the balancers into a project of their own")
+        .with_fix("move the balancers into a project of their own")
 }
 
 /// Returns the id of a machine at a provider whose ids are numbers.

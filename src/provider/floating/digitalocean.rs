@@ -8,7 +8,7 @@ use http::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::api::{MOVED, REJECTION_HINT, list, numeric_id};
+use super::api::{MOVED, REJECTION_FIX, list, numeric_id};
 use super::machine::{self, Machine, Network};
 use super::{Holder, MachineId};
 use crate::api::{Api, Endpoint};
@@ -71,7 +71,7 @@ impl DigitalOcean {
     pub(super) fn new(address: IpAddr, token: TokenFile, endpoint: Option<Endpoint>) -> Self {
         let base = endpoint.map_or_else(|| ENDPOINT.to_owned(), |endpoint| endpoint.0);
         let endpoint = Endpoint(if base.ends_with("/v2") { base } else { base + "/v2" });
-        Self { json: JsonApi::new(Api::new("DigitalOcean", endpoint, REJECTION_HINT), token, &Dialect::USUAL), address }
+        Self { json: JsonApi::new(Api::new("DigitalOcean", endpoint, REJECTION_FIX), token, &Dialect::USUAL), address }
     }
 
     pub(super) async fn own_machine(&self, addresses: &[IpAddr]) -> Result<MachineId, ProviderError> {
@@ -145,8 +145,9 @@ impl DigitalOcean {
         let reply = self.json.get(&format!("/reserved_ips/{}", self.address)).await?;
         if reply.status() == StatusCode::NOT_FOUND {
             let error = self.json.api.error(ErrorKind::Refused, &format!("knows no Reserved IP {}", self.address));
-            return Err(error
-                .with_remedy("check lb.floating-ip.address, and that the token belongs to the team of the address"));
+            return Err(
+                error.with_fix("check lb.floating-ip.address, and that the token belongs to the team of the address")
+            );
         }
 
         Ok(reply.parse::<ReservedIpBody>()?.reserved_ip)

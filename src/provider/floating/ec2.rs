@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
 use url::form_urlencoded;
 
-use super::api::{PAGES_MAX, REJECTION_HINT, too_many_pages};
+use super::api::{PAGES_MAX, REJECTION_FIX, too_many_pages};
 use super::machine::{self, Machine, Network};
 use super::{Holder, MachineId};
 use crate::api::{Api, Endpoint, retry_after, status_and};
@@ -211,7 +211,7 @@ impl Ec2 {
         let (api, region) = self.api().await?;
         found.ok_or_else(|| {
             api.error(ErrorKind::Refused, &format!("knows no Elastic IP {address}"))
-                .with_remedy(format!("check lb.floating-ip.address, and that it is in this account and in {region}"))
+                .with_fix(format!("check lb.floating-ip.address, and that it is in this account and in {region}"))
         })
     }
 
@@ -276,10 +276,10 @@ impl Ec2 {
             ("RequestLimitExceeded" | "Throttling", _) => api.rate_limited(retry_after(&response), &detail),
             ("UnauthorizedOperation", _) => api
                 .error(ErrorKind::Refused, &format!("does not permit ec2:{action} to this machine's role ({detail})"))
-                .with_remedy(format!("allow ec2:{action} in the IAM policy of the role")),
+                .with_fix(format!("allow ec2:{action} in the IAM policy of the role")),
             ("RequestExpired", _) | (_, 401 | 403) => api
                 .error(ErrorKind::Refused, &format!("refuses this machine's credentials ({detail})"))
-                .with_remedy("check the instance's IAM role or AWS_ACCESS_KEY_ID, and this machine's clock"),
+                .with_fix("check the instance's IAM role or AWS_ACCESS_KEY_ID, and this machine's clock"),
             _ => api.failure(&response, &quoted),
         };
         Err(Failure { code, error })
@@ -295,12 +295,12 @@ impl Ec2 {
             let default_region = endpoint.is_some().then(|| DEFAULT_REGION.to_owned());
             let Some(region) = region.or(default_region) else {
                 return Err(ProviderError::new(ErrorKind::Refused, "the AWS region of this machine is unknown")
-                    .with_remedy("set AWS_REGION, or let scrimp reach the instance metadata service"));
+                    .with_fix("set AWS_REGION, or let scrimp reach the instance metadata service"));
             };
 
             let suffix = if region.starts_with("cn-") { ".cn" } else { "" };
             let endpoint = endpoint.unwrap_or_else(|| Endpoint(format!("https://ec2.{region}.amazonaws.com{suffix}")));
-            Ok((Api::new("AWS", endpoint, REJECTION_HINT), region))
+            Ok((Api::new("AWS", endpoint, REJECTION_FIX), region))
         };
         self.api.get_or_try_init(|| Box::pin(find)).await
     }

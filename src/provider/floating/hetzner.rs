@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::api::{MOVED, REJECTION_HINT, list, numeric_id};
+use super::api::{MOVED, REJECTION_FIX, list, numeric_id};
 use super::machine::{self, Machine, Network};
 use super::{Holder, MachineId};
 use crate::api::{Api, Endpoint};
@@ -87,7 +87,7 @@ impl Server {
 
 impl Hetzner {
     pub(super) fn new(address: IpAddr, token: TokenFile, endpoint: Option<Endpoint>) -> Self {
-        let api = Api::new("Hetzner", endpoint.unwrap_or_else(|| Endpoint(ENDPOINT.to_owned())), REJECTION_HINT);
+        let api = Api::new("Hetzner", endpoint.unwrap_or_else(|| Endpoint(ENDPOINT.to_owned())), REJECTION_FIX);
         Self { json: JsonApi::new(api, token, &DIALECT), address, cache: Mutex::default() }
     }
 
@@ -161,7 +161,7 @@ impl Hetzner {
         let listed = list(&self.json, "/floating_ips", PAGE_SIZE, Page::<FloatingIp>::split).await?;
         let found = listed.into_iter().find(is_ours).ok_or_else(|| {
             let error = self.json.api.error(ErrorKind::Refused, &format!("knows no Floating IP {}", self.address));
-            error.with_remedy("check lb.floating-ip.address, and that the token belongs to the project of the address")
+            error.with_fix("check lb.floating-ip.address, and that the token belongs to the project of the address")
         })?;
 
         self.cache.lock().id = Some(found.id);

@@ -88,7 +88,7 @@ pub(super) fn find(
         let shown: Vec<String> = own_addresses().take(SHOWN_MAX).map(|address| address.to_string()).collect();
         let message =
             format!("{provider} lists no single server with an address of this machine ({})", shown.join(", "));
-        ProviderError::new(ErrorKind::Refused, message).with_remedy(
+        ProviderError::new(ErrorKind::Refused, message).with_fix(
             "use credentials for this machine's project and region, or set lb.public-addresses to its address at the \
              provider",
         )

@@ -168,7 +168,7 @@ impl Admission {
     /// Checks whether listening sockets may take this many file descriptors.
     ///
     /// # Errors
-    /// Too few would be left for clients. The failure has a message and a hint for the user.
+    /// Too few would be left for clients. The failure has a message and a suggested fix for the user.
     pub(crate) fn check_listening(&self, descriptors: usize) -> Result<(), Failure> {
         if descriptors <= self.descriptors - self.descriptors / SHARE_OF_CLIENTS {
             return Ok(());

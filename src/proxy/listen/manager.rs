@@ -362,9 +362,8 @@ impl Manager {
             match state {
                 PortState::Open(_) => addresses.push(*address),
                 PortState::Failed { reason, is_taken: true, .. } => {
-                    let hint =
-                        format!("{}, or {}", reason.remedy().unwrap_or_default(), self.alternative(port, transport));
-                    reasons.push(reason.clone().with_remedy(hint));
+                    let fix = format!("{}, or {}", reason.fix().unwrap_or_default(), self.alternative(port, transport));
+                    reasons.push(reason.clone().with_fix(fix));
                 }
                 PortState::Failed { reason, .. } => reasons.push(reason.clone()),
                 PortState::Skipped => {}

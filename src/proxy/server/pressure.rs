@@ -80,8 +80,8 @@ fn memory_problem(memory: &Budget) -> Option<Problem> {
         "memory is short: clients want more than {} MiB, so connections are evicted, last of {holder}",
         limit >> 20
     );
-    let hint = "block the address if it attacks, or raise lb.limits.memory, or add memory or a balancer";
-    Some(Problem::new("lb.limits.memory", message).with_remedy(hint))
+    let fix = "block the address if it attacks, or raise lb.limits.memory, or add memory or a balancer";
+    Some(Problem::new("lb.limits.memory", message).with_fix(fix))
 }
 
 fn connections_problem(shared: &Shared) -> Problem {
@@ -90,9 +90,9 @@ fn connections_problem(shared: &Shared) -> Problem {
         "too many connections: clients want more than {limit}, or over {} TLS handshakes, so some wait or are evicted",
         shared.admission.handshake_limit()
     );
-    let hint = "block the address if it attacks, or raise lb.limits.connections or the descriptor limit \
+    let fix = "block the address if it attacks, or raise lb.limits.connections or the descriptor limit \
         (LimitNOFILE= in a systemd unit)";
-    Problem::new("lb.limits.connections", message).with_remedy(hint)
+    Problem::new("lb.limits.connections", message).with_fix(fix)
 }
 
 /// Detects that connections were evicted or refused because no slot was free.

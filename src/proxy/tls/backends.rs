@@ -92,7 +92,7 @@ impl Backends {
     }
 
     /// Does the TLS handshake of a new connection to a backend, and verifies its certificate. An error has the kind
-    /// `InvalidData`, and includes a hint if the cause is the certificate or missing support for HTTP/2.
+    /// `InvalidData`, and includes a suggested fix if the cause is the certificate or missing support for HTTP/2.
     pub(super) async fn connect(
         &self,
         carrier: Carrier,
@@ -101,7 +101,7 @@ impl Backends {
     ) -> io::Result<Stream> {
         self.handshake(carrier, backend, hello).await.map_err(|error| {
             let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-            let hint = match cause {
+            let fix = match cause {
                 Some(rustls::Error::InvalidCertificate(_)) => {
                     let names: Vec<_> =
                         self.names(backend, hello.host).iter().map(|name| name.to_str().into_owned()).collect();
@@ -114,7 +114,7 @@ impl Backends {
                 ) if hello.is_http2 => "; it does not speak HTTP/2: give the application the protocol https".to_owned(),
                 _ => String::new(),
             };
-            io::Error::new(io::ErrorKind::InvalidData, format!("{error}{hint}"))
+            io::Error::new(io::ErrorKind::InvalidData, format!("{error}{fix}"))
         })
     }
 

@@ -43,7 +43,7 @@ pub(crate) fn load(files: &Certificate, provider: &CryptoProvider, now: SystemTi
         names: certificate::dns_names(leaf),
         validity_error: certificate::validity(leaf)
             .and_then(|validity| certificate::validity_error(&files.chain, validity, now))
-            .map(|(message, hint)| format!("{message}: {hint}")),
+            .map(|(message, fix)| format!("{message}: {fix}")),
         key: Arc::new(key),
     })
 }

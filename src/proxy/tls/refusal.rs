@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn remedy_names_only_valid_hosts() {
+    fn fix_names_only_valid_hosts() {
         let ends = |request, port, end: &str| {
             let text = response(request, port);
             assert!(text.ends_with(&format!("use {end}\n")), "{text}");

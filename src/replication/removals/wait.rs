@@ -248,7 +248,7 @@ fn problem(roster: &Roster, copy: OwnCopy, sources: Vec<String>) -> Option<Probl
 
     let sources = ["another balancer".to_owned()].into_iter().chain(sources).collect::<Vec<_>>().join(" or ");
     let admit = "run `scrimp admit`, with `--except NAME` for each name that you have removed";
-    let (text, remedy) = match copy {
+    let (text, fix) = match copy {
         OwnCopy::Lost => {
             ("invited backends get no requests, because the list of removals is unreadable", admit.to_owned())
         }
@@ -257,7 +257,7 @@ fn problem(roster: &Roster, copy: OwnCopy, sources: Vec<String>) -> Option<Probl
             format!("make {sources} reachable (TCP port 7377), or {admit}"),
         ),
     };
-    Some(Problem::new("this balancer", text).with_remedy(remedy))
+    Some(Problem::new("this balancer", text).with_fix(fix))
 }
 
 /// Returns the problem that the status shows while this balancer has only its own saved, possibly outdated list of
@@ -268,8 +268,8 @@ fn outdated(roster: &Roster) -> Option<Problem> {
     }
 
     let text = "this balancer may use a backend that was removed while it was down";
-    let remedy = "make another balancer or a seed store reachable, or repeat here each `scrimp revoke` of that time";
-    Some(Problem::new("this balancer", text).with_remedy(remedy))
+    let fix = "make another balancer or a seed store reachable, or repeat here each `scrimp revoke` of that time";
+    Some(Problem::new("this balancer", text).with_fix(fix))
 }
 
 fn has_invited_backend(roster: &Roster) -> bool {

@@ -26,7 +26,7 @@ use scrimp_sys::tls_client::Trust;
 use super::credentials_file;
 use super::errors::Location;
 use super::link::Link;
-use crate::{RETRY_HINT, S3Url, SeedError, SeedErrorKind};
+use crate::{RETRY_FIX, S3Url, SeedError, SeedErrorKind};
 
 /// Maximum number of pages in one listing. A page has up to 1,000 keys; a seeds prefix normally has fewer than ten.
 const PAGES_MAX: usize = 4;
@@ -126,7 +126,7 @@ impl Bucket {
         let body = self.run("read", length, read_body(response.body, bytes_max)).await?;
         body.map(Some).map_err(|error| {
             let problem = format!("closed the connection in the middle of a response: {error}");
-            self.location.error(SeedErrorKind::Failing, Failure::new(problem, RETRY_HINT))
+            self.location.error(SeedErrorKind::Failing, Failure::new(problem, RETRY_FIX))
         })
     }
 

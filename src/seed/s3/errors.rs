@@ -12,7 +12,7 @@ use scrimp_model::redact;
 use scrimp_sys::http_client;
 
 use super::credentials_file;
-use crate::{RETRY_HINT, S3Url, SeedError, SeedErrorKind};
+use crate::{RETRY_FIX, S3Url, SeedError, SeedErrorKind};
 
 /// Maximum length of the store's own message in an error, in characters.
 const MESSAGE_CHARS_MAX: usize = 200;
@@ -107,20 +107,21 @@ impl Location {
             ("" | "NotFound", 400..=499) if error.message().is_none() => {
                 self.error(SeedErrorKind::Settings, Failure::new(format!("{NOT_S3}: {details}"), CHECK_ENDPOINT))
             }
-            _ => self
-                .error(SeedErrorKind::Failing, Failure::new(format!("failed to {operation}: {details}"), RETRY_HINT)),
+            _ => {
+                self.error(SeedErrorKind::Failing, Failure::new(format!("failed to {operation}: {details}"), RETRY_FIX))
+            }
         }
     }
 
     fn missing_permission(&self, operation: &str, details: &str) -> Failure {
         let S3Url { bucket, prefix, .. } = &self.url;
         let directory = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-        let hint = match operation {
+        let fix = match operation {
             "read" => " (without s3:ListBucket, S3 also refuses to read an object that does not exist)",
             _ => "",
         };
         Failure::new(
-            format!("refused to {operation}{hint}: {details}"),
+            format!("refused to {operation}{fix}: {details}"),
             format!(
                 "allow this machine s3:ListBucket on arn:aws:s3:::{bucket} and s3:GetObject (for a balancer also s3:PutObject and s3:DeleteObject) on arn:aws:s3:::{bucket}/{directory}clusters/*"
             ),
@@ -148,12 +149,12 @@ impl Location {
         }
 
         let cause = cause.trim_prefix("cannot connect: ");
-        let problem = Failure::new(format!("cannot be reached: {cause}"), self.connection_hint(&chain));
+        let problem = Failure::new(format!("cannot be reached: {cause}"), self.connection_fix(&chain));
         self.error(SeedErrorKind::Unreachable, problem)
     }
 
     /// Suggests a fix for a store that cannot be reached, based on keywords in the SDK's lower-case error `messages`.
-    fn connection_hint(&self, messages: &str) -> String {
+    fn connection_fix(&self, messages: &str) -> String {
         if messages.contains("invalidcontenttype") {
             format!("the server does not use TLS, so {}", self.change_scheme("http"))
         } else if messages.contains("unknownissuer") {

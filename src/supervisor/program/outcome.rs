@@ -7,7 +7,7 @@ use scrimp_deploy::restart::WatchError;
 use scrimp_model::Failure;
 use scrimp_model::deploy::{Deploy, DeployOutcome, OnlyCheck};
 use scrimp_model::name::{ProgramName, Release};
-use scrimp_offer::offering::{RoomError, SLOW_START_HINT, StillInUse};
+use scrimp_offer::offering::{RoomError, SLOW_START_FIX, StillInUse};
 
 use super::describe_status;
 use crate::process::CommandError;
@@ -116,7 +116,7 @@ pub(crate) enum RestartError {
     NoRoom(#[from] RoomError),
     #[error("the new program {name} exited with {}", describe_status(*.status))]
     Exited { name: ProgramName, status: u8 },
-    #[error("{0}. {SLOW_START_HINT}")]
+    #[error("{0}. {SLOW_START_FIX}")]
     NotReady(Failure),
     #[error("in the new program, {0}")]
     Unhealthy(Failure),

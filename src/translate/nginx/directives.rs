@@ -164,7 +164,7 @@ pub(super) fn report_untranslated(directive: &Directive, plan: &mut Plan) {
         _ if directive.args == ["off"] && is_harmless(directive) && name != "ignore_invalid_headers" => {
             return plan.notes.skip(&directive.text(), "scrimp does not do this either");
         }
-        (_, Some(hint), _) => hint,
+        (_, Some(fix), _) => fix,
         // Do not report access control directives and unreadable includes here. They are reported elsewhere, for the
         // requests that they affect.
         (.., "allow" | "deny" | "include") => return,

@@ -102,7 +102,7 @@ fn protected_path_is_closed_and_the_rest_stays() {
 }
 
 #[test]
-fn note_for_a_path_without_a_last_slash_has_a_remedy() {
+fn note_for_a_path_without_a_last_slash_has_a_fix() {
     let notes = site("location /a { allow 10.0.0.0/8; deny all; proxy_pass http://10.0.0.5; }").1;
     assert!(notes.contains("Or write its path as /a/"), "{notes}");
 }

@@ -52,13 +52,13 @@ impl Gate {
             return true;
         }
 
-        let remedy = match proxy {
+        let fix = match proxy {
             Some(_) => "set lb.generate.user if that is the user of nginx or HAProxy, or look for an intruder",
             None => "find that program, and let it use the application's listen port",
         };
         REFUSED.note(user, || {
             let text = format!("a process of the user {} was refused at the tunnel's {alias}", users::name_of(user));
-            Problem::new(user, text).with_remedy(remedy)
+            Problem::new(user, text).with_fix(fix)
         });
         false
     }

@@ -78,6 +78,6 @@ impl Drops {
 fn data_lost(app: &AppName, connections: u64) -> Problem {
     let text =
         format!("the data of {connections} connections to {app} was dropped after their programs had closed them");
-    let remedy = "check the balancers and that application, and let the programs wait for a response";
-    Problem::new(app, text).with_remedy(remedy).logged_again_with_text()
+    let fix = "check the balancers and that application, and let the programs wait for a response";
+    Problem::new(app, text).with_fix(fix).logged_again_with_text()
 }

@@ -101,7 +101,7 @@ impl UseListeners {
         self.0.iter().filter_map(|(entry, sockets)| Some((entry, sockets.as_ref().err()?)))
     }
 
-    /// Returns why the first `[[use]]` entry without a socket has failed, with a hint for the user. Entries in `known`
+    /// Returns why the first `[[use]]` entry without a socket has failed, with a suggested fix for the user. Entries in `known`
     /// are skipped.
     #[must_use]
     pub fn error(&self, known: &[Use]) -> Option<Failure> {
@@ -183,12 +183,12 @@ fn explain(Use { app, address }: &Use, error: &io::Error) -> Failure {
 
     let failure = match address {
         LocalAddress::Ip(_) if is_taken => Failure::new("another program has taken that port, there or at ::1", STOP),
-        LocalAddress::Ip(_) => Failure::of(error).or_remedy("choose a port from 1024 on"),
+        LocalAddress::Ip(_) => Failure::of(error).or_fix("choose a port from 1024 on"),
         LocalAddress::Unix(_) if is_taken => {
             Failure::new("another file or program has taken that path", "remove the file")
         }
         LocalAddress::Unix(_) => Failure::of(error)
-            .or_remedy("let scrimp's user write to its directory; in /run, tmpfiles.d must create that at each boot"),
+            .or_fix("let scrimp's user write to its directory; in /run, tmpfiles.d must create that at each boot"),
     };
     failure.context(format!("cannot listen at {address} for {app}"))
 }

@@ -146,12 +146,12 @@ impl Kind {
     }
 
     pub fn program(&self) -> anyhow::Result<PathBuf> {
-        let (program, remedy) = match self {
+        let (program, fix) = match self {
             Self::Scrimp { program, .. } => (program.clone(), "check --scrimp"),
             Self::NginxCurrent => (tools().join("nginx-current/sbin/nginx"), "tests/install bench, with micromamba"),
             _ => return find(self.name()).map_err(anyhow::Error::msg),
         };
-        ensure!(program.is_file(), "{} is missing: {remedy}", program.display());
+        ensure!(program.is_file(), "{} is missing: {fix}", program.display());
         Ok(program)
     }
 

@@ -140,7 +140,7 @@ fn all_mistakes_in_a_file_are_listed_with_lines() {
 }
 
 #[test]
-fn unreadable_files_are_named_with_a_remedy() {
+fn unreadable_files_are_named_with_a_fix() {
     let directory = directory();
     let directory = directory.path();
     fs::create_dir(directory.join("box")).unwrap();
@@ -183,7 +183,7 @@ fn unreadable_files_are_named_with_a_remedy() {
 }
 
 #[test]
-fn files_without_permission_are_named_with_a_remedy() {
+fn files_without_permission_are_named_with_a_fix() {
     let directory = directory();
     let directory = directory.path();
     chmod(&write_key(directory, "its.key"), 0o000);
@@ -213,9 +213,9 @@ fn files_without_permission_are_named_with_a_remedy() {
 }
 
 #[test]
-fn invalid_seeds_are_refused_with_a_remedy() {
+fn invalid_seeds_are_refused_with_a_fix() {
     let directory = directory();
-    for (seed, remedy) in [
+    for (seed, fix) in [
         ("ftp://example.com/x", "write s3://BUCKET/PREFIX, file:///DIR or HOST:PORT"),
         ("http://minio:9000/bucket", "s3://BUCKET/PREFIX?endpoint=http://HOST"),
         ("10.0.0.1", "write 10.0.0.1:7377"),
@@ -229,7 +229,7 @@ fn invalid_seeds_are_refused_with_a_remedy() {
         ("s3://bucket?endpoint=minio", "write endpoint=http://HOST:PORT"),
     ] {
         let words = format!("backend --bind 127.0.0.1:0 --app web:8080 --seed {seed}");
-        expect_output(directory.path(), &words, 78, &["--seed: ", seed.split('?').next().unwrap(), remedy]);
+        expect_output(directory.path(), &words, 78, &["--seed: ", seed.split('?').next().unwrap(), fix]);
     }
     let words = "lb --bind 127.0.0.1:0 --seed s3://AKIAEXAMPLE:topsecret@bucket/x";
     expect_output(directory.path(), words, 78, &["access keys must not be in the address"]);
@@ -293,9 +293,9 @@ fn offer_over_a_limit_is_refused() {
 #[test]
 fn node_without_key_uses_only_loopback() {
     let directory = directory();
-    let remedy = ["the key is missing", "`scrimp init` creates /etc/scrimp/cluster.key", "or bind to 127.0.0.1"];
-    expect_output(directory.path(), "lb", 78, &remedy);
-    expect_output(directory.path(), "lb --bind 0.0.0.0:0", 78, &remedy);
+    let fix = ["the key is missing", "`scrimp init` creates /etc/scrimp/cluster.key", "or bind to 127.0.0.1"];
+    expect_output(directory.path(), "lb", 78, &fix);
+    expect_output(directory.path(), "lb --bind 0.0.0.0:0", 78, &fix);
     expect_output(directory.path(), "lb --bind 127.0.0.1:0 --advertise 192.0.2.1", 78, &["(at 192.0.2.1)"]);
     let socket = directory.path().join("s.sock");
     let log = directory.path().join("log");
@@ -407,10 +407,10 @@ fn route_stays_with_the_application_that_had_it_first() {
             &format!("api:{}/https,listen={},domain=example.com", late.port(), route.port()),
         ],
     );
-    let remedy = "give one of the two applications another listen port, domain or path";
+    let fix = "give one of the two applications another listen port, domain or path";
     let is_served = format!("port {} is already served", port.port());
-    lb.wait_problem(&["application aaa of second is not served in full: ", &is_served, remedy]);
-    lb.wait_problem(&["application api of second is not served in full: ", "belongs to application web", remedy]);
+    lb.wait_problem(&["application aaa of second is not served in full: ", &is_served, fix]);
+    lb.wait_problem(&["application api of second is not served in full: ", "belongs to application web", fix]);
     let status = lb.json("/v1/status");
     let refused: Vec<_> =
         status["refused"].as_array().unwrap().iter().map(|one| one["app"].as_str().unwrap()).collect();
@@ -446,9 +446,9 @@ fn offers_that_lb_allow_forbids_are_reported() {
         ],
     );
     let reason = "is not served in full: lb.allow does not let backends claim";
-    let remedy = "allow it in lb.allow of the balancer";
-    lb.wait_problem(&["application evil of a ", reason, &format!("example.org on port {port}"), remedy]);
-    lb.wait_problem(&["application low of a ", reason, "port 22", remedy]);
+    let fix = "allow it in lb.allow of the balancer";
+    lb.wait_problem(&["application evil of a ", reason, &format!("example.org on port {port}"), fix]);
+    lb.wait_problem(&["application low of a ", reason, "port 22", fix]);
     eventually("the allowed application is served", || {
         http_get(listen, "www.example.com", "/").is_ok_and(|(status, _)| status == 200)
     });
@@ -486,7 +486,7 @@ fn invalid_template_is_a_configuration_error() {
 }
 
 #[test]
-fn missing_nginx_is_reported_with_a_remedy() {
+fn missing_nginx_is_reported_with_a_fix() {
     let mut cluster = Cluster::new();
     cluster.env.push(("PATH".to_owned(), "/nonexistent".to_owned()));
     let lb = cluster.start("lb", "lb", &generate(cluster.directory.path(), ""), &[]);
@@ -634,10 +634,10 @@ fn check_foreign_nodes(cluster: &Cluster, lb: &Node, backend: &mut Node) {
     eventually_within(Duration::from_secs(60), "eight join requests were dropped", both, || {
         (drops() >= 8).then_some(())
     });
-    let remedy = "the same cluster.key file and the same cluster.name";
+    let fix = "the same cluster.key file and the same cluster.name";
     let text = backend.problems();
     assert!(text.contains("this node is alone: no seed let it in"), "{text}");
-    assert!(text.contains("it has another cluster key or cluster name") && text.contains(remedy), "{text}");
+    assert!(text.contains("it has another cluster key or cluster name") && text.contains(fix), "{text}");
     assert_eq!(text.matches(&lb.gossip_address().to_string()).count(), 1, "the address is not listed once: {text}");
     let (_, shown) = ask(backend, "status");
     assert!(shown.contains("this node is alone"), "{shown}");
@@ -646,7 +646,7 @@ fn check_foreign_nodes(cluster: &Cluster, lb: &Node, backend: &mut Node) {
     let (theirs, ours) = (lb.log(), backend.log());
     let dropped = "with another cluster key or cluster name";
     assert_eq!(count(&theirs, dropped), 1, "{theirs}");
-    assert_eq!(count(&theirs, remedy), 1, "{theirs}");
+    assert_eq!(count(&theirs, fix), 1, "{theirs}");
     assert_eq!(count(&ours, "it has another cluster key or cluster name"), 1, "{ours}");
     assert_eq!(count(&ours, "WARN"), 1 + count(&ours, "WARN web is not ready"), "{ours}");
     assert_no_key(&cluster.key, &[theirs, ours, text, shown]);

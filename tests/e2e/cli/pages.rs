@@ -391,7 +391,7 @@ fn podman_recipe_of_the_guide_works_and_survives_a_reboot() {
     }
 
     lab.run(web, "systemctl stop podman.socket podman.service");
-    let has_remedy =
+    let has_fix =
         || lab.try_run(web, "scrimp status").err().filter(|text| text.contains("start Docker or podman.socket"));
-    poll_slowly(TIMEOUT, "the status names the remedy", || lab.journal(web), has_remedy);
+    poll_slowly(TIMEOUT, "the status names the fix", || lab.journal(web), has_fix);
 }

@@ -238,8 +238,8 @@ fn forbidden_destinations_are_never_connected_to() {
     );
     assert!(!text.contains("server 127.0.0.1") && !text.contains(METADATA), "{text}");
     for lb in [lab.node("lb"), &nginx] {
-        let remedy = "set node.advertise of that node";
-        lb.wait_problem(&["application local of inside is not served in full: 127.0.0.1 is a loopback", remedy]);
-        lb.wait_problem(&["application keys of cloud is not served in full: 169.254.169.254 is a service", remedy]);
+        let fix = "set node.advertise of that node";
+        lb.wait_problem(&["application local of inside is not served in full: 127.0.0.1 is a loopback", fix]);
+        lb.wait_problem(&["application keys of cloud is not served in full: 169.254.169.254 is a service", fix]);
     }
 }

@@ -123,9 +123,9 @@ fn closed_gossip_port_for_tcp_is_reported() {
     lab.filter("lb", &[format!("tcp dport {GOSSIP_PORT} drop")]);
     lab.start("lb", "lb", &[]);
     lab.start_backend("web", &[&large_offer()], &[]);
-    let remedy = "allow TCP port 7377 from the backends to the balancers";
-    wait_named(&lab, "lb", &["cannot fetch the offer of web at", &lab.at("web", GOSSIP_PORT).to_string(), remedy]);
-    wait_named(&lab, "web", &["balancer lb cannot fetch the applications of this node", remedy]);
+    let fix = "allow TCP port 7377 from the backends to the balancers";
+    wait_named(&lab, "lb", &["cannot fetch the offer of web at", &lab.at("web", GOSSIP_PORT).to_string(), fix]);
+    wait_named(&lab, "web", &["balancer lb cannot fetch the applications of this node", fix]);
     lab.filter("lb", &[]);
     wait_well(&lab, "lb");
     wait_well(&lab, "web");

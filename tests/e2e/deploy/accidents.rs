@@ -650,15 +650,12 @@ fn check_closed_files(machine: &Machine) {
             break;
         }
         assert!(code == 78 && text.contains("scrimp-lb.service runs as the user scrimp, which cannot use"), "{text}");
-        let remedies: Vec<&str> = text
-            .lines()
-            .filter_map(|line| line.strip_prefix("  ")?.split_once(": "))
-            .map(|(_, remedy)| remedy)
-            .collect();
-        assert!(fixes > 0 || remedies.len() == 2, "the key and the token are closed: {text}");
-        remedies.into_iter().for_each(run);
+        let fixes: Vec<&str> =
+            text.lines().filter_map(|line| line.strip_prefix("  ")?.split_once(": ")).map(|(_, fix)| fix).collect();
+        assert!(fixes > 0 || fixes.len() == 2, "the key and the token are closed: {text}");
+        fixes.into_iter().for_each(run);
         fixes += 1;
-        assert!(fixes < 4, "the remedies do not help: {text}");
+        assert!(fixes < 4, "the fixes do not help: {text}");
     }
     assert_eq!(fixes, 2, "first the directory and the key, then the file in the directory");
     run("cd /etc/scrimp && echo 'customer c2NyaW1w' > eab && chown root:scrimp eab && chmod 0640 eab && \

@@ -271,11 +271,11 @@ fn refused_access_is_logged_once_and_fixed_without_restart() {
         let cluster = cluster_at(&url);
         let mut balancer = cluster.balancer("lb-1", "");
         let status_text = wait_status(&balancer, problem, NEXT_READ);
-        let remedies: &[&str] = match user {
+        let fixes: &[&str] = match user {
             "wrong" => &[keys.to_str().unwrap(), "replace them", "SignatureDoesNotMatch"],
             _ => &["s3:PutObject and s3:DeleteObject) on arn:aws:s3:::seed/r/clusters/*", "AccessDenied"],
         };
-        for words in [&url, "s3://"].iter().chain(remedies) {
+        for words in [&url, "s3://"].iter().chain(fixes) {
             assert!(status_text.contains(words), "{words} is not in: {status_text}");
         }
         eventually("four failed reads or writes", || {

@@ -23,13 +23,13 @@ fn balancer_without_port_443_is_not_published() {
     site.lab.filter("lb2", &["tcp dport 443 drop".to_owned()]);
     let other_program = site.lab.inside("lb3", || TcpListener::bind("0.0.0.0:443").unwrap());
     ["lb2", "lb3"].iter().for_each(|host| site.start_balancer_with(host, &certificate));
-    let remedy = format!("open TCP port 443 of {}", site.lab.address("lb2"));
-    wait_readiness(site.lab.node("lb2"), &format!("the other balancers cannot reach it. What to do: {remedy}"));
+    let fix = format!("open TCP port 443 of {}", site.lab.address("lb2"));
+    wait_readiness(site.lab.node("lb2"), &format!("the other balancers cannot reach it. What to do: {fix}"));
     wait_readiness(
         site.lab.node("lb3"),
         "it cannot listen at port 443. What to do: find the program that has it with `ss -ltnp`, and stop it",
     );
-    site.lab.node("lb1").wait_problem(&["balancer lb2 does not respond on port 443", &remedy]);
+    site.lab.node("lb1").wait_problem(&["balancer lb2 does not respond on port 443", &fix]);
     assert_eq!(site.history().len(), 1, "{:?}", site.history());
     site.lab.filter("lb2", &[]);
     drop(other_program);

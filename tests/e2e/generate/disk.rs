@@ -24,8 +24,8 @@ fn full_or_read_only_disk_leaves_the_last_good_file() {
     // Once the file is in use, the temporary files next to it are gone.
     await_problem(&lb, &["in use, checked", "no problems"]);
 
-    let check_kept = |text: &str, reason: &str, remedy: &str| {
-        await_problem(&lb, &[reason, remedy, "the last good file stays in use"]);
+    let check_kept = |text: &str, reason: &str, fix: &str| {
+        await_problem(&lb, &[reason, fix, "the last good file stays in use"]);
         assert!(lb.log().lines().any(|line| line.contains("is not in use") && line.contains(reason)), "{}", lb.log());
         assert_eq!(place.text(), text);
         assert_eq!(place.served("site.example"), BTreeSet::from(["a".to_owned()]));

@@ -33,7 +33,7 @@ fn password(name: &str, input: &str) -> (i32, String) {
 }
 
 #[test]
-fn check_names_key_place_and_remedy_of_bad_input() {
+fn check_names_key_place_and_fix_of_bad_input() {
     let cluster = Cluster::new();
     let many: String = (0..65).map(|n| format!("user{n}:{HASH}\n")).collect();
     let costly = format!("anna:{}", HASH.replace("$05$", "$15$"));
@@ -45,7 +45,7 @@ fn check_names_key_place_and_remedy_of_bad_input() {
     let rules: String = (0..33).map(|n| format!("[[app.rule]]\npath = '/{n}'\n")).collect();
     let paths = format!("path = {:?}", (0..33).map(|n| format!("/{n}")).collect::<Vec<_>>());
     let long = format!("headers = {{ A = '{0}', B = '{0}' }}", "x".repeat(2100));
-    for (keys, key, remedy) in [
+    for (keys, key, fix) in [
         ("max-body = '0B'", "max-body", "write \"off\""),
         ("max-body = 0", "max-body", "write \"off\""),
         ("response-timeout = 5", "response-timeout", "with its unit"),
@@ -112,7 +112,7 @@ fn check_names_key_place_and_remedy_of_bad_input() {
     ] {
         let (status, text) = check(&cluster, keys);
         let is_named = text.contains("check.toml:") && text.contains(&format!(" app[1].{key}: "));
-        assert!(status == 78 && is_named && text.contains(remedy), "{keys}\n{text}");
+        assert!(status == 78 && is_named && text.contains(fix), "{keys}\n{text}");
         assert!(text.contains("1 error in") && !text.contains("hunter2"), "{keys}\n{text}");
     }
     let (status, text) = check(&cluster, "files = '/srv'\n[lb]");

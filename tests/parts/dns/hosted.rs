@@ -27,7 +27,7 @@ fn providers() -> impl Iterator<Item = &'static str> {
 #[track_caller]
 fn assert_quoted(error: &ProviderError, text: &str) {
     assert!(error.message.contains(text), "{error:?}");
-    assert!(error.remedy.as_ref().is_none_or(|advice| !advice.contains(text)), "{error:?}");
+    assert!(error.fix.as_ref().is_none_or(|advice| !advice.contains(text)), "{error:?}");
     assert!(!format!("{error:?}").contains(SECRET), "{error:?}");
 }
 
@@ -350,7 +350,7 @@ async fn address_that_vultr_refuses_is_no_wrong_token() {
     assert_error(&error, ErrorKind::Refused, text, SECRET);
     assert!(!error.message.contains("is wrong"), "{error:?}");
 
-    let advice = error.remedy.unwrap();
+    let advice = error.fix.unwrap();
     assert!(advice.contains("address") && !advice.contains("replace") && !advice.contains(text), "{advice}");
 }
 

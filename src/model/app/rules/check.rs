@@ -144,8 +144,8 @@ impl App {
         }
 
         if let Some(key) = earlier.iter().find_map(|other| rule.contested_key(other)) {
-            let hint = "join them, or give them other extensions or methods";
-            note("path", format!("two rules for {path} set {key} for the same requests: {hint}"));
+            let fix = "join them, or give them other extensions or methods";
+            note("path", format!("two rules for {path} set {key} for the same requests: {fix}"));
         }
 
         if let Some(redirect) = &rule.redirect {
@@ -157,8 +157,8 @@ impl App {
         }
 
         if let Some(bypass) = self.unprotected_alias(rule) {
-            let hint = "add a rule for it that sets clients, users or auth";
-            note("path", format!("with strip-path, {bypass} leads to the same pages as {path}: {hint}"));
+            let fix = "add a rule for it that sets clients, users or auth";
+            note("path", format!("with strip-path, {bypass} leads to the same pages as {path}: {fix}"));
         }
     }
 

@@ -83,7 +83,7 @@ impl FromStr for Redirect {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = |hint: &str| Err(format!("redirect {:?} is not valid: {hint}", shorten(&crate::redact::url(text))));
+        let wrong = |fix: &str| Err(format!("redirect {:?} is not valid: {fix}", shorten(&crate::redact::url(text))));
 
         let address = text.strip_suffix('*').unwrap_or(text);
         let may_end_with_star = address.ends_with('/') && !address.contains(['?', '#']);

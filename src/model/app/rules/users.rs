@@ -84,7 +84,7 @@ impl FromStr for PasswordHash {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        const HINT: &str = "make the line with `scrimp password NAME`";
+        const FIX: &str = "make the line with `scrimp password NAME`";
         let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'/');
 
         match text.as_bytes() {
@@ -94,10 +94,10 @@ impl FromStr for PasswordHash {
                 let hash = Self(text.into());
                 match hash.cost() {
                     4..=Self::COST_MAX => Ok(hash),
-                    cost => Err(format!("the bcrypt cost is {cost}, but must be 4 to {}: {HINT}", Self::COST_MAX)),
+                    cost => Err(format!("the bcrypt cost is {cost}, but must be 4 to {}: {FIX}", Self::COST_MAX)),
                 }
             }
-            _ => Err(format!("the hash is not bcrypt: {HINT}")),
+            _ => Err(format!("the hash is not bcrypt: {FIX}")),
         }
     }
 }

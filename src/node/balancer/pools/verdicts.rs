@@ -274,8 +274,8 @@ impl Preview {
         let is_new = |refused: &&Refused| {
             refused.node == self.node && is_proposed(&refused.app) && !pools.refused.contains(refused)
         };
-        if let Some(Refused { app, reason, remedy, .. }) = next.refused.iter().find(is_new) {
-            return Err(OfferProblem::Refused(app.clone(), Failure::new(reason, *remedy).into()));
+        if let Some(Refused { app, reason, fix, .. }) = next.refused.iter().find(is_new) {
+            return Err(OfferProblem::Refused(app.clone(), Failure::new(reason, *fix).into()));
         }
 
         rivals::check(roster, &roster.members[at], &self.apps)?;
@@ -283,7 +283,7 @@ impl Preview {
         let offered = roster.members[at].offer.iter().flat_map(|offer| &offer.apps);
         let offered: Vec<&App> = offered.map(|(app, _)| app).collect();
         if let Err(refused) = check_overlap(&self.inputs.settings, self.node, &offered, &self.apps) {
-            return Err(OfferProblem::Refused(refused.app, Failure::new(refused.reason, refused.remedy).into()));
+            return Err(OfferProblem::Refused(refused.app, Failure::new(refused.reason, refused.fix).into()));
         }
 
         let missing_now = missing_login_servers(&roster.members[at], pools);

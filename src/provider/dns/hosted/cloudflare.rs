@@ -53,9 +53,8 @@ fn obstacle(record: &Json, set: &RecordSet) -> Option<ProviderError> {
     }
 
     let message = format!("the records of {} are proxied by Cloudflare, so scrimp leaves them alone", set.name());
-    let hint =
-        "remove the name from lb.dns.names, because Cloudflare fails over by itself, or set them to \"DNS only\"";
-    Some(ProviderError::new(ErrorKind::Refused, message).with_remedy(hint))
+    let fix = "remove the name from lb.dns.names, because Cloudflare fails over by itself, or set them to \"DNS only\"";
+    Some(ProviderError::new(ErrorKind::Refused, message).with_fix(fix))
 }
 
 /// Recognizes a token of the wrong form, which Cloudflare reports as "Invalid request headers" with status 400.

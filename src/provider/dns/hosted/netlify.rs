@@ -48,6 +48,6 @@ fn obstacle(record: &Json, set: &RecordSet) -> Option<ProviderError> {
     }
 
     let message = format!("{} has a {record_type} record, so it can have no {} records", set.name(), set.record_type());
-    let hint = "remove its NETLIFY and NETLIFYv6 records, which disconnects the name from its Netlify site";
-    Some(ProviderError::new(ErrorKind::Refused, message).with_remedy(hint))
+    let fix = "remove its NETLIFY and NETLIFYv6 records, which disconnects the name from its Netlify site";
+    Some(ProviderError::new(ErrorKind::Refused, message).with_fix(fix))
 }

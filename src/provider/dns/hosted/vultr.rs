@@ -54,6 +54,6 @@ fn special_error(reply: &Reply<'_>) -> Option<ProviderError> {
         return None;
     }
 
-    let hint = "add the IPv4 and IPv6 addresses of each balancer to \"Access Control\" in Vultr's API settings";
-    Some(reply.error(ErrorKind::Refused, "refuses this machine's address").with_remedy(hint))
+    let fix = "add the IPv4 and IPv6 addresses of each balancer to \"Access Control\" in Vultr's API settings";
+    Some(reply.error(ErrorKind::Refused, "refuses this machine's address").with_fix(fix))
 }

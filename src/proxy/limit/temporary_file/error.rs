@@ -44,7 +44,7 @@ pub(crate) enum FileError {
 impl FileError {
     /// Describes the failure for the operator. `directory` is where the temporary files are created.
     pub(super) fn problem(&self, directory: &Path) -> Problem {
-        let hint = match self {
+        let fix = match self {
             Self::TooLarge | Self::Full | Self::Evicted => {
                 "if such uploads are wanted, raise lb.temporary-files.max-size, or give the application buffer-requests = false"
             }
@@ -54,7 +54,7 @@ impl FileError {
         };
 
         let directory = directory.display();
-        Problem::new(&directory, format!("a body could not be buffered in {directory}: {self}")).with_remedy(hint)
+        Problem::new(&directory, format!("a body could not be buffered in {directory}: {self}")).with_fix(fix)
     }
 }
 

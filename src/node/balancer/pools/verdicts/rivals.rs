@@ -27,12 +27,12 @@ pub(super) fn check(roster: &Roster, member: &Member, proposed: &[App]) -> Resul
 
             if own_site != site && joins() {
                 let reason = format!("it would get the clients of the site {site} on {node}");
-                let remedy = if rival.is_internal() {
+                let fix = if rival.is_internal() {
                     format!("give it another name, or deploy it as {site}")
                 } else {
                     format!("give it other domains, or deploy it as {site}")
                 };
-                return Err(OfferProblem::Refused(name.clone(), Failure::new(reason, remedy).into()));
+                return Err(OfferProblem::Refused(name.clone(), Failure::new(reason, fix).into()));
             }
         }
     }
