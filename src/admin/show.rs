@@ -131,6 +131,7 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         ..
     } = status(sources, now);
     let roster = sources.roster.get();
+    let AppsView { apps, workers } = apps(sources);
 
     OverviewView {
         node,
@@ -149,8 +150,8 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         saved: sources.proxy_counters.as_ref().map_or_default(|counters| counters.saved_requests.list()),
         slow: sources.proxy_counters.as_ref().map_or_default(|counters| counters.slow_requests.list()),
         rejected: sources.proxy_counters.as_ref().map_or_default(|counters| counters.rejected_requests.list()),
-        apps: apps(sources).apps,
-        workers: workers(&roster),
+        apps,
+        workers,
         members: members(sources).members,
         machines: machine_count(&roster),
         history,

@@ -650,10 +650,10 @@ fn check_closed_files(machine: &Machine) {
             break;
         }
         assert!(code == 78 && text.contains("scrimp-lb.service runs as the user scrimp, which cannot use"), "{text}");
-        let fixes: Vec<&str> =
+        let commands: Vec<&str> =
             text.lines().filter_map(|line| line.strip_prefix("  ")?.split_once(": ")).map(|(_, fix)| fix).collect();
-        assert!(fixes > 0 || fixes.len() == 2, "the key and the token are closed: {text}");
-        fixes.into_iter().for_each(run);
+        assert!(fixes > 0 || commands.len() == 2, "the key and the token are closed: {text}");
+        commands.into_iter().for_each(run);
         fixes += 1;
         assert!(fixes < 4, "the fixes do not help: {text}");
     }
