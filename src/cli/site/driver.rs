@@ -48,7 +48,7 @@ impl<'a> Driver<'a> {
         nodes: &'a RunningNodes,
         files: &'a mut SiteFiles,
     ) -> Self {
-        Self { change, new, old, nodes, files, rollback: StepReply::Unchanged }
+        Self { change, new, old, nodes, files, rollback: StepReply::Output(String::new()) }
     }
 
     /// Applies and saves the change, or rolls it back. One of the `signals` counts as a failure until the site is saved.
