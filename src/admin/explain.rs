@@ -83,7 +83,7 @@ impl FromStr for Target {
         };
 
         let host = url.host().unwrap_or_default().to_ascii_lowercase();
-        let host = host.strip_suffix('.').unwrap_or(&host);
+        let host = host.trim_suffix('.');
         if host.is_empty() {
             return Err(wrong("it has no host"));
         }

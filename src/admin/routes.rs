@@ -129,7 +129,7 @@ fn without_port(host: &str) -> &str {
 /// Returns whether a `Host` header has an IP address or `localhost`.
 pub fn is_ip_or_localhost(host: &str) -> bool {
     let host = without_port(host);
-    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    let bare = host.strip_circumfix('[', ']').unwrap_or(host);
     bare.parse::<IpAddr>().is_ok() || host.eq_ignore_ascii_case("localhost")
 }
 

@@ -99,7 +99,7 @@ fn admin_address(node: &Node) -> Result<AdminAddr, String> {
         return given.parse().map_err(|_| format!("expected {EXPECTED}, found {}", quote(given)));
     };
 
-    let path = path.strip_prefix("//").unwrap_or(path);
+    let path = path.trim_prefix("//");
     let path = node.position.directory().join(path);
     let bytes = path.as_os_str().len();
     match path.file_name() {

@@ -227,7 +227,7 @@ fn host_and_port(text: &str) -> Option<(&str, Option<u16>)> {
         Some((host, port)) if !port.ends_with(']') => (host, Some(port.parse::<u16>().ok().filter(|port| *port > 0)?)),
         _ => (text, None),
     };
-    let is_ipv6 = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).is_some_and(|ip| ip.contains(':'));
+    let is_ipv6 = host.strip_circumfix('[', ']').is_some_and(|ip| ip.contains(':'));
     (is_ipv6 || is_name(host)).then_some((host, port))
 }
 

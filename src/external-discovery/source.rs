@@ -172,7 +172,7 @@ fn is_dns_name(name: &str) -> bool {
     const NAME_BYTES_MAX: usize = 253;
     const LABEL_BYTES_MAX: usize = 63;
 
-    let labels = name.strip_suffix('.').unwrap_or(name);
+    let labels = name.trim_suffix('.');
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
     let is_label = |label: &str| (1..=LABEL_BYTES_MAX).contains(&label.len()) && label.bytes().all(is_allowed);
     labels.len() <= NAME_BYTES_MAX && labels.split('.').all(is_label)

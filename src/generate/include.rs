@@ -268,7 +268,7 @@ fn directives(dump: &str) -> Vec<Directive<'_>> {
 
 /// Returns the file name from a line `# configuration file NAME:`, which precedes each file in the dump.
 fn file_of(line: &str) -> Option<&str> {
-    line.strip_prefix("# configuration file ").and_then(|path| path.strip_suffix(':'))
+    line.strip_circumfix("# configuration file ", ':')
 }
 
 /// Returns the first word of a text without its quotes, and its length in bytes with them.

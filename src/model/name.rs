@@ -226,7 +226,7 @@ fn is_path_prefix(text: &str) -> bool {
         return false;
     };
 
-    let rest = rest.strip_suffix('/').unwrap_or(rest);
+    let rest = rest.trim_suffix('/');
     text.len() <= PATH_BYTES_MAX
         && (text == "/"
             || rest.split('/').all(|segment| is_word(segment, 256, b"_-.~") && !matches!(segment, "." | "..")))
@@ -251,7 +251,7 @@ impl Hostname {
     /// # Errors
     /// If the text is not a host name.
     pub fn from_ascii(text: &str) -> Result<Self, NameError> {
-        let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
+        let name = text.trim_suffix('.').to_ascii_lowercase();
         let is_label = |label: &str| {
             (1..=63).contains(&label.len())
                 && !label.starts_with(['-', '_'])

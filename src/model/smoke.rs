@@ -131,7 +131,7 @@ impl SmokeTest {
 
         let rest = rest.unwrap_or_else(|| request.written());
         let query = path.strip_prefix(request.written()).unwrap_or_default();
-        Some(format!("/{}{query}", rest.strip_prefix('/').unwrap_or(rest)))
+        Some(format!("/{}{query}", rest.trim_prefix('/')))
     }
 }
 

@@ -43,7 +43,7 @@ impl FromStr for Endpoint {
 
     /// Parses `http://HOST:PORT`. The scheme and the port are optional.
     fn from_str(text: &str) -> Result<Self, String> {
-        let bare = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
+        let bare = text.trim_prefix("http://").trim_end_matches('/');
         if let Ok(authority) = bare.parse::<Authority>()
             && !authority.as_str().contains('@')
             && !authority.host().is_empty()

@@ -386,7 +386,7 @@ impl Resolved {
     /// An error of the operating system, or a [refusal](is_refusal) if the path is unsafe.
     pub fn new(path: &Path, purpose: Purpose) -> io::Result<Self> {
         let start = Arc::new(Part::open(None, OsStr::new(if path.is_absolute() { "/" } else { "." }))?);
-        let relative = path.strip_prefix("/").unwrap_or(path);
+        let relative = path.trim_prefix("/");
         Self { purpose, last: start, link: None, base: None, links_followed: 0 }.walk(relative)
     }
 

@@ -131,7 +131,7 @@ impl Mentions {
     /// path (`base`) are adjacent. Returns `None` if there would be more than [`PROBES_MAX`].
     pub(super) fn probes(&self) -> Option<Vec<Probe>> {
         let paths = self.paths.iter().filter(|path| path.starts_with('/'));
-        let bases: BTreeSet<&str> = paths.map(|path| path.strip_suffix('/').unwrap_or(path)).chain([""]).collect();
+        let bases: BTreeSet<&str> = paths.map(|path| path.trim_suffix('/')).chain([""]).collect();
         let mut sorted = Vec::from_iter(bases.iter().copied());
         sorted.sort_by_key(|base| base.matches('/').count());
 

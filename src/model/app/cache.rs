@@ -92,8 +92,8 @@ impl TryFrom<String> for IgnoredName {
 
     fn try_from(text: String) -> Result<Self, String> {
         let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'+-.^_`|~".contains(&byte);
-        let pattern = text.strip_prefix('?').unwrap_or(&text);
-        let has_valid_bytes = pattern.strip_suffix('*').unwrap_or(pattern).bytes().all(is_name_byte);
+        let pattern = text.trim_prefix('?');
+        let has_valid_bytes = pattern.trim_suffix('*').bytes().all(is_name_byte);
         let joins_parameters = text.starts_with('?') && pattern.contains(['&', '#']);
         if !(1..=NAME_BYTES_MAX).contains(&pattern.len()) || !has_valid_bytes || joins_parameters {
             return Err(format!(

@@ -52,7 +52,7 @@ fn entries_from_the_right<'b>(fields: &[Field<'b>]) -> impl Iterator<Item = &'b 
 /// Parses an address with or without a port, such as `192.0.2.1:4711`, `2001:db8::1` or `[2001:db8::1]`.
 fn parse_address(entry: &[u8]) -> Option<IpAddr> {
     let text = std::str::from_utf8(entry).ok()?;
-    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    let bare = text.strip_circumfix('[', ']').unwrap_or(text);
     let address = bare.parse().or_else(|_| text.parse().map(|address: SocketAddr| address.ip()));
     Some(address.ok()?.to_canonical())
 }

@@ -243,5 +243,5 @@ impl Table {
 
 /// Removes a final dot, which does not change the meaning of a host name.
 pub(super) fn host_of(name: &str) -> &str {
-    name.strip_suffix('.').unwrap_or(name)
+    name.trim_suffix('.')
 }

@@ -151,7 +151,7 @@ fn format_line(name: &str, value: &str) -> String {
 
 /// Parses one line `NAME=value`, with an optional `export` and quotes. Returns `None` if it is invalid.
 fn variable(line: &str) -> Option<(String, String)> {
-    let (name, value) = line.strip_prefix("export ").unwrap_or(line).split_once('=')?;
+    let (name, value) = line.trim_prefix("export ").split_once('=')?;
     let name = name.trim().trim_prefix("export\t").trim_start();
     let value = value.trim();
 

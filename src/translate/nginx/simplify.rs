@@ -80,7 +80,7 @@ fn may_break(directive: &Directive) -> bool {
 /// Returns the URL of a `proxy_pass` with its variables resolved. That works if they are constants, or only repeat the
 /// client's path or query. Returns `None` otherwise. `known` are the variables that are set for every request.
 fn plain_url(url: &str, all: &[Assignment], known: &[String]) -> Option<String> {
-    let url = url.strip_suffix("$request_uri").unwrap_or(url);
+    let url = url.trim_suffix("$request_uri");
 
     let mut pieces = url.split('$');
     let mut plain = pieces.next()?.to_owned();

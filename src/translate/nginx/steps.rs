@@ -43,10 +43,10 @@ pub(super) struct Visit<'v> {
 pub(super) fn condition(directive: &Directive) -> Vec<&str> {
     let mut words: Vec<&str> = directive.args.iter().map(String::as_str).collect();
     if let [first, ..] = &mut words[..] {
-        *first = first.strip_prefix('(').unwrap_or(first);
+        *first = first.trim_prefix('(');
     }
     if let [.., last] = &mut words[..] {
-        *last = last.strip_suffix(')').unwrap_or(last);
+        *last = last.trim_suffix(')');
     }
 
     words.into_iter().filter(|word| !word.is_empty()).map(|word| word.trim_matches(['"', '\''])).collect()

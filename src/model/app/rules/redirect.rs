@@ -85,7 +85,7 @@ impl FromStr for Redirect {
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = |fix: &str| Err(format!("redirect {:?} is not valid: {fix}", shorten(&crate::redact::url(text))));
 
-        let address = text.strip_suffix('*').unwrap_or(text);
+        let address = text.trim_suffix('*');
         let may_end_with_star = address.ends_with('/') && !address.contains(['?', '#']);
         if address.contains('*') || (text.ends_with('*') && !may_end_with_star) {
             return wrong("a * can only end the path, as in \"/new/*\", without a query");
