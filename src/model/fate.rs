@@ -12,7 +12,8 @@
 //!
 //! # Adding a rule
 //!
-//! 1. Add a variant to [`Step`], and give it its position in [`Fate::steps`].
+//! 1. Add a variant to [`Step`], and give it its position in [`Fate::steps`]. That must be before `Cache`, because the
+//!    proxy runs the cache and the forwarding after all other steps.
 //! 2. The compiler now demands an arm in `src/proxy/rules.rs`, `src/admin/explain/rules.rs`, `src/judge/visit.rs` and
 //!    `src/translate/layout.rs`. Keep these matches free of wildcards.
 //! 3. Add the key to the random sites of `tests/proxy/fate.rs`, which checks that the first three agree.

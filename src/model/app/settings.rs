@@ -28,7 +28,7 @@
 //! | is a field of `AppSettings` that needs the `RuleTable` | Add it to [`AppSettings::needs_rule_table`]. |
 //! | must fit other keys | Check that in `src/model/app/rules/check.rs`. |
 //! | guards access | Add it to [`Rule::protects`] and `AppSettings::protections`. |
-//! | can reject, redirect or change a request | Make sure that `scrimp explain` and the smoke test follow it. |
+//! | can reject, redirect or change a request | Add a step: see `src/model/fate.rs`. |
 //!
 //! Finish with the generated files, the manual and the tests:
 //!

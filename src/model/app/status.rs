@@ -1,4 +1,11 @@
 //! The state that a node adds to an application at runtime. None of it can be configured.
+//!
+//! # Adding a field
+//!
+//! 1. Give it a tag that neither the status nor `AppSettings::fields` uses.
+//! 2. Give it its largest value in `App::with_largest_settings`, so that an offer keeps room for it.
+//! 3. If a change of it must not count as a change of the site's file, clear it in `as_in_file` in
+//!    `src/pools/pool/stable_alias.rs`.
 
 use super::encoding::Field;
 use super::{Promotion, Protocol};
