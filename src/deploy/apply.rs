@@ -50,17 +50,17 @@ pub enum Action {
 
 impl Action {
     /// Returns the actions that take this one back. They do no harm if it has not run.
-    fn undo(&self) -> &'static [Undo] {
+    pub(crate) fn undo(&self) -> &'static [Undo] {
         match self {
             Self::AnnounceDeletions => &[Undo::RestoreDeletions],
             // One comparison finds the programs of all restarts.
-            Self::Compare | Self::Restart(_) => &[Undo::WaitForPrograms, Undo::Compare, Undo::WaitForPrograms],
+            Self::Restart(_) => &[Undo::WaitForPrograms, Undo::Compare, Undo::WaitForPrograms],
             Self::ReplaceFiles => &[Undo::ReplaceFiles],
             Self::ApplySettings => &[Undo::ApplySettings, Undo::WaitForPrograms, Undo::WaitUntilStarted],
             Self::Confirm => &[Undo::ConfirmRollback],
             // The settings of either version end the fallback, and `Resume` follows each drain.
             Self::Begin | Self::Drain(_) | Self::Resume(_) => &[],
-            Self::WaitForPrograms | Self::RepeatSmokeTest | Self::TestPages => &[],
+            Self::WaitForPrograms | Self::Compare | Self::RepeatSmokeTest | Self::TestPages => &[],
             Self::WaitUntilHealthy | Self::CheckRefusals => &[],
         }
     }
@@ -71,8 +71,11 @@ const OPENING: [Action; 4] = [Action::AnnounceDeletions, Action::Begin, Action::
 
 /// Returns the actions that lead from the running version to the new one.
 fn plan(comparison: &Comparison, is_watched: bool) -> VecDeque<Action> {
-    let cohorts = comparison.restarts(is_watched);
-    let removed = comparison.apps_to_drain();
+    needed(candidates(comparison.restarts(is_watched), comparison.apps_to_drain())).collect()
+}
+
+/// Returns each action that a plan can have, and whether this one needs it.
+fn candidates(cohorts: Vec<Cohort>, removed: Vec<AppName>) -> impl Iterator<Item = (Action, bool)> {
     let must_drain = !removed.is_empty();
 
     let after_restarts = [
@@ -87,15 +90,18 @@ fn plan(comparison: &Comparison, is_watched: bool) -> VecDeque<Action> {
         (Action::CheckRefusals, true),
         (Action::WaitForPrograms, true),
     ];
-    cohorts.into_iter().map(Action::Restart).chain(needed(after_restarts)).collect()
+    cohorts.into_iter().map(|cohort| (Action::Restart(cohort), true)).chain(after_restarts)
 }
 
-/// Returns the undos of the actions that each deploy has. A backend that has started again cannot know how far the
-/// deploy got, so a rollback takes them all.
+/// Returns the undos of all actions, needed or not. A backend that has started again cannot know how far the deploy
+/// got, so a rollback takes them all.
 ///
 /// They keep the order of their actions, because the old access rules must not apply before the old programs run.
 pub(crate) fn undos() -> VecDeque<Undo> {
-    let actions = OPENING.into_iter().chain(plan(&Comparison::default(), false));
+    // One cohort stands for all of them.
+    let after_opening = candidates(vec![Cohort::new()], Vec::new()).map(|(action, _)| action);
+
+    let actions = OPENING.into_iter().chain(after_opening);
     actions.flat_map(|action| action.undo()).cloned().collect()
 }
 
