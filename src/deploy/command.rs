@@ -30,6 +30,8 @@ pub struct Facts {
 /// An action of the command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
+    /// Lets a signal that has arrived during the checks end the command. With a backend, `Prepare` does that.
+    CheckSignals,
     /// Has the backend check the new version, and compare it with the running one.
     Prepare,
     /// Has the backend ask the balancers, and record the pages of the old version.
@@ -62,12 +64,13 @@ impl Action {
     /// Returns whether a signal may cancel this action. From `Save` on, the command runs to its end.
     #[must_use]
     pub fn is_interruptible(self) -> bool {
-        matches!(self, Self::Prepare | Self::DryRun | Self::Migrate | Self::Apply)
+        matches!(self, Self::CheckSignals | Self::Prepare | Self::DryRun | Self::Migrate | Self::Apply)
     }
 
     /// Returns the way back to the old version if this action fails, or `None` if the new version stays.
     fn undo(self) -> Option<&'static [Self]> {
         match self {
+            Self::CheckSignals => Some(&[]),
             Self::Prepare | Self::DryRun | Self::Migrate | Self::Apply | Self::Save => Some(&[Self::RollBack]),
             Self::TryBalancer => Some(&[Self::RestoreFile, Self::RestoreBalancer]),
             Self::SkipMigration | Self::Finish | Self::UpdateBalancer => None,
@@ -76,7 +79,7 @@ impl Action {
     }
 }
 
-/// Returns the actions after `Prepare`.
+/// Returns the actions after `Prepare` or `CheckSignals`.
 fn plan(facts: Facts, has_changes: bool) -> VecDeque<Action> {
     let Facts { has_backend, has_balancer, has_migration, .. } = facts;
     let is_untried = has_changes && !has_backend;
@@ -165,9 +168,7 @@ impl<E> Machine<E> {
         // A backend may run something else than the saved file, which only `Prepare` finds out.
         let has_changes = !facts.is_saved || facts.has_backend;
         let mut ahead = plan(facts, has_changes);
-        if facts.has_backend {
-            ahead.push_front(Action::Prepare);
-        }
+        ahead.push_front(if facts.has_backend { Action::Prepare } else { Action::CheckSignals });
 
         let outcome = if has_changes { Outcome::Changed } else { Outcome::Unchanged };
         Self { facts, current: None, ahead, migration: Migration::NotRun, outcome }
@@ -205,8 +206,8 @@ impl<E> Machine<E> {
     }
 
     fn fail(&mut self, fault: Fault<E>, is_file_replaced: bool) {
-        // These two are the last action after another failure, and the user needs to know only that one.
-        if matches!(fault.action, Action::FinishAnyway | Action::RestoreBalancer) {
+        // The outcome is `Incomplete` already, and the user needs to know only the first failure.
+        if fault.action == Action::FinishAnyway {
             return;
         }
 

@@ -23,6 +23,10 @@
 //! To add an action, put it into its plan, and give it an undo. The compiler then leads to the driver, and to the
 //! simulation, which fails each action in turn.
 //!
+//! A rollback runs the undo of each action of [`apply`], even if the deploy has skipped that action or not reached it.
+//! So list an action with its condition, and give it an undo that does no harm without it. The simulation asserts that
+//! a rollback contains the undo of each executed action.
+//!
 //! This module does no I/O.
 
 pub mod apply;

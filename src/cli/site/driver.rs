@@ -19,6 +19,9 @@ use crate::{ExitReason, run};
 /// Timeout for one deploy step on the backend. It is only a safety net: each wait within a step has a shorter timeout.
 const STEP_TIMEOUT: Duration = Duration::from_hours(48);
 
+/// How long `CheckSignals` waits. The runtime notices a pending signal only while this task waits.
+const SIGNAL_WAIT: Duration = Duration::from_millis(1);
+
 type Event = scrimp_deploy::command::Event<anyhow::Error>;
 
 /// How a change has succeeded.
@@ -56,11 +59,12 @@ impl<'a> Driver<'a> {
         let mut machine = Machine::new(self.facts());
         while let Some(action) = machine.next_action() {
             let result = tokio::select! {
-                result = self.execute(action) => result.map_err(|error| in_step(action, error)),
+                biased;
                 _ = signals.next(), if action.is_interruptible() => {
                     self.files.release_candidate();
                     Err(anyhow!("interrupted"))
                 }
+                result = self.execute(action) => result.map_err(|error| in_step(action, error)),
             };
             machine.handle(result.unwrap_or_else(|error| self.failure(error)));
         }
@@ -85,6 +89,7 @@ impl<'a> Driver<'a> {
 
     async fn execute(&mut self, action: Action) -> anyhow::Result<Event> {
         match action {
+            Action::CheckSignals => tokio::time::sleep(SIGNAL_WAIT).await,
             Action::Prepare => return self.prepare().await,
             Action::DryRun => drop(self.step(DeployStep::DryRun).await?),
             Action::Migrate => self.migrate().await?,

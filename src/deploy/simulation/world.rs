@@ -151,6 +151,10 @@ pub(super) struct World {
     /// Whether the ports or files of both releases are available.
     has_both_releases: bool,
     is_draining: bool,
+    /// Whether a signal waits for an action that it may cancel.
+    pub(super) has_signal: bool,
+    /// The undos of the executed actions of [`apply`], until they run.
+    pending_undos: Vec<conclude::Action>,
 
     /// The actions of the last command, each after the name of its plan.
     pub(super) actions: Vec<String>,
@@ -174,6 +178,8 @@ impl World {
             programs: running(old, Release::Old),
             has_both_releases: false,
             is_draining: false,
+            has_signal: false,
+            pending_undos: Vec::new(),
             actions: Vec::new(),
             faults: Vec::new(),
         }
@@ -192,6 +198,11 @@ impl World {
         let is_adopted = self.in_use == release && self.deletions == release && !self.has_both_releases;
         assert!(!self.setup.has_backend || is_adopted, "the backend has not adopted {release:?}: {self:#?}");
         assert!(!self.setup.has_balancer || self.balancer == release, "the balancer lacks {release:?}: {self:#?}");
+    }
+
+    /// Returns the release of the process that gets the requests or the jobs of the program `name`.
+    pub(super) fn process_of(&self, name: &ProgramName) -> Option<Release> {
+        self.programs[name].current
     }
 
     fn backend_serves(&self, release: Release) -> bool {
@@ -215,6 +226,7 @@ impl World {
         use command::{Action, Event};
 
         self.actions.clear();
+        self.pending_undos.clear();
         self.faults = faults.to_vec();
         let Setup { has_backend, has_balancer, has_migration, .. } = self.setup;
         let is_saved = self.file == Release::New;
@@ -223,7 +235,8 @@ impl World {
         while let Some(action) = machine.next_action() {
             let fault = self.begin("command", &action);
             let is_early = fault == Some(Timing::BeforeEffect);
-            let has_failed = is_early || self.execute_for_command(action).is_err() || fault.is_some();
+            let is_interrupted = action.is_interruptible() && std::mem::take(&mut self.has_signal);
+            let has_failed = is_early || is_interrupted || self.execute_for_command(action).is_err() || fault.is_some();
 
             machine.handle(match action {
                 Action::Prepare | Action::TryBalancer if is_early => Event::Refused(Injected),
@@ -232,7 +245,18 @@ impl World {
                 _ => Event::Done,
             });
         }
-        machine.outcome()
+
+        let outcome = machine.outcome();
+        let is_undone = matches!(outcome, command::Outcome::Undone(_));
+        assert!(!is_undone || self.pending_undos.is_empty(), "the rollback lacks an undo: {self:#?}");
+        outcome
+    }
+
+    /// Runs `scrimp restart` for the program `name`, whose files are those of the new release.
+    pub(super) fn run_restart(&mut self, name: &ProgramName, faults: &[(usize, Timing)]) -> restart::Outcome<Injected> {
+        self.actions.clear();
+        self.faults = faults.to_vec();
+        self.restart(name, Release::New, Purpose::Restart)
     }
 
     fn execute_for_command(&mut self, action: command::Action) -> Result<(), Injected> {
@@ -241,7 +265,7 @@ impl World {
         match action {
             Prepare => self.has_both_releases = true,
             DryRun | Migrate => assert!(self.backend_serves(Release::Old), "{action:?} comes too late: {self:#?}"),
-            SkipMigration => {}
+            CheckSignals | SkipMigration => {}
             Apply => return self.apply(),
             Save => self.file = Release::New,
             RestoreFile => self.file = Release::Old,
@@ -257,6 +281,8 @@ impl World {
 
         let mut machine = apply::Machine::new(self.setup.is_watched);
         while let Some(action) = machine.next_action() {
+            self.pending_undos.extend_from_slice(action.undo());
+
             // The driver always completes `Resume`.
             let fault = self.begin("apply", &action);
             let is_early = fault == Some(Timing::BeforeEffect) && !matches!(action, Action::Resume(_));
@@ -299,6 +325,8 @@ impl World {
 
         let mut machine = conclude::Machine::new(ending);
         while let Some(action) = machine.next_action() {
+            self.pending_undos.retain(|undo| *undo != action);
+
             let fault = self.begin("conclude", &action);
             let is_early = fault == Some(Timing::BeforeEffect);
             let has_failed = is_early || self.execute_for_conclude(&action).is_err() || fault.is_some();
@@ -356,10 +384,13 @@ impl World {
     }
 
     fn restart_cohort(&mut self, cohort: &[ProgramName], release: Release, purpose: Purpose) -> Result<(), Injected> {
-        cohort.iter().try_for_each(|name| self.restart(name, release, purpose))
+        cohort.iter().try_for_each(|name| match self.restart(name, release, purpose) {
+            restart::Outcome::Succeeded => Ok(()),
+            _ => Err(Injected),
+        })
     }
 
-    fn restart(&mut self, name: &ProgramName, release: Release, purpose: Purpose) -> Result<(), Injected> {
+    fn restart(&mut self, name: &ProgramName, release: Release, purpose: Purpose) -> restart::Outcome<Injected> {
         let shape = self.spec(release).shape_of(name).unwrap();
         let added = Supervised { current: None, ..Supervised::running(release, Shape::Worker) };
         let mut program = self.programs.remove(name).unwrap_or(added);
@@ -371,7 +402,7 @@ impl World {
             is_running: old_process.is_some(),
             holds_fixed_address: old_process.is_some() && program.shape == Shape::Fixed,
         };
-        let watch = (self.setup.is_watched && purpose == Purpose::Deploy).then_some(Duration::from_secs(1));
+        let watch = (self.setup.is_watched && purpose != Purpose::Rollback).then_some(Duration::from_secs(1));
         let mut machine = restart::Machine::new(restart::Plan::new(purpose, &facts, watch).unwrap());
         while let Some(action) = machine.next_action() {
             match self.begin("restart", &action) {
@@ -397,7 +428,7 @@ impl World {
             program.has_failed_trial = !has_succeeded;
         }
         self.programs.insert(name.clone(), program);
-        if has_succeeded { Ok(()) } else { Err(Injected) }
+        outcome
     }
 }
 
