@@ -182,7 +182,9 @@ impl<'a> Driver<'a> {
                 anyhow!("{error:#}\n{rollback}\n{name} is as it was before.{migration}")
             }
 
-            Outcome::UndoFailed(Fault { action: Action::TryBalancer, .. }, of_undo) => of_undo,
+            Outcome::UndoFailed(Fault { action: Action::TryBalancer, error }, of_undo) => {
+                anyhow!("{error:#}\nThe rollback has failed too: {of_undo:#}\nThe balancer may run the new {name}.")
+            }
             Outcome::UndoFailed(Fault { error, .. }, of_undo) => anyhow!(
                 "{error:#}\nThe rollback has failed too: {of_undo}\nThe next start of the backend runs the old {name}.{migration}"
             ),
