@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use scrimp_model::Failure;
 use scrimp_model::name::AppName;
+use scrimp_model::pool_settings::Direct;
 use scrimp_model::tunnel::is_alias;
 use scrimp_pools::pool::{AutoHttps, Pools, Route};
 use scrimp_report::{OfferProblem, UnservedRoute, Verdict};
@@ -166,11 +167,14 @@ impl Run {
         self.find_taken_port(&routes, pools).await.as_ref().map(refuses)
     }
 
-    /// Returns one of `routes` that takes the tunnel in `pools`, if the tunnel would refuse the running workers.
+    /// Returns one of `routes` that may take the tunnel in `pools`, if the tunnel would refuse the running workers.
     fn find_refused_workers(&self, routes: &[Route], pools: &Pools) -> Option<UnservedRoute> {
         let is_tunnelled =
             |route: &&Route| pools.endpoints.keys().any(|(app, address)| *app == route.pool.app && is_alias(*address));
-        let route = routes.iter().find(is_tunnelled)?;
+
+        // By default a site on this machine takes the tunnel too, but only once it has a release, which a proposal lacks.
+        let is_tunnel_default = pools.settings.direct == Direct::Unset;
+        let route = routes.iter().find(|route| is_tunnel_default || is_tunnelled(route))?;
 
         let program = self.generator.apply.program();
         let user = program.refused_user(self.generator.admitted_user)?;
