@@ -192,33 +192,41 @@ fn port_of_an_own_server_is_shared_only_if_that_listens_at_all_addresses() {
     machine.deploy(&(files_at(wide) + "domains = ['shop.test']\n"), "20s", 0, &[]);
 }
 
-#[test]
-#[ignore = "needs root and nginx"]
-fn tunnel_admits_the_workers_of_nginx_or_refuses_the_deploy() {
+/// Starts an nginx whose workers run as the user daemon. Returns it with settings that reload it by a script.
+fn nginx_behind_a_script() -> (Nginx, Config) {
     require::root();
     let mut nginx = Nginx::prepare();
     let main = nginx.directory.path().join("nginx.conf");
     fs::write(&main, fs::read_to_string(&main).unwrap().replace("user root;", "user daemon;")).unwrap();
     nginx.launch();
 
-    // Only the check command can tell which nginx a script reloads.
-    let config = nginx.config(TemplateSource::Nginx);
-    let script =
-        |words: &Option<Vec<String>>| Some(vec!["sh".to_owned(), "-c".to_owned(), words.as_ref().unwrap().join(" ")]);
-    let with_check = Config { reload: script(&config.reload), ..config.clone() };
-    let without_check = Config { check: script(&config.check), ..with_check.clone() };
+    let mut config = nginx.config(TemplateSource::Nginx);
+    config.reload = config.reload.as_deref().map(as_script);
+    (nginx, config)
+}
 
-    let machine = Machine::with_balancer(&generate_mode("nginx", &without_check, ""));
-    let site = files_at(machine.listen.port());
-    assert_refused_early(&machine, &site, "the tunnel does not admit the user daemon");
+fn as_script(command: &[String]) -> Vec<String> {
+    vec!["sh".to_owned(), "-c".to_owned(), command.join(" ")]
+}
 
-    let settings = fs::read_to_string(&machine.lb.config).unwrap();
-    let [old, new] =
-        [&without_check, &with_check].map(|config| format!("check = {:?}", config.check.as_ref().unwrap()));
-    fs::write(&machine.lb.config, settings.replace(&old, &new)).unwrap();
-    machine.lb.expect("reload", 0, &[]);
-    machine.deploy(&site, "20s", 0, &[]);
+#[test]
+#[ignore = "needs root and nginx"]
+fn tunnel_admits_the_workers_of_the_nginx_that_checks_the_file() {
+    let (_nginx, config) = nginx_behind_a_script();
+    let machine = Machine::with_balancer(&generate_mode("nginx", &config, ""));
+
+    machine.deploy(&files_at(machine.listen.port()), "20s", 0, &[]);
     assert_eq!(http_get(machine.listen, "x", "/").unwrap().0, 200);
+}
+
+#[test]
+#[ignore = "needs root and nginx"]
+fn deploy_is_refused_if_the_tunnel_would_not_admit_the_workers() {
+    let (_nginx, mut config) = nginx_behind_a_script();
+    config.check = config.check.as_deref().map(as_script);
+    let machine = Machine::with_balancer(&generate_mode("nginx", &config, ""));
+
+    assert_refused_early(&machine, &files_at(machine.listen.port()), "the tunnel does not admit the user daemon");
 }
 
 #[test]
