@@ -576,7 +576,8 @@ fn deploy_says_what_has_happened() {
     let assets = "[[app]]\nname = 'assets'\nport = 'auto'\ndomains = ['cdn.test']\npath = '/static'\n\
         strip-path = true\nfiles = 'static'\n";
     let with_assets = deploy("v3", assets, 0);
-    assert!(!with_assets.contains("smoke test"), "{with_assets}");
+    let is_progress = |line: &str| line == "waiting for the smoke test of the new program";
+    assert!(with_assets.lines().filter(|line| line.contains("smoke test")).all(is_progress), "{with_assets}");
 
     let header = format!("headers = {{ x-long = '{}' }}\n", "x".repeat(1700));
     let apps: String = (0..40).map(|number| app(&format!("a{number}"), 8080, &header)).collect();
