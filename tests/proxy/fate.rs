@@ -189,11 +189,9 @@ impl Outcome {
             };
         };
 
-        let query = path.find('?').map_or("", |at| &path[at..]);
         let ending = view.notes.iter().find_map(|note| Self::of_note(note, method));
         let stripped = view.notes.iter().find_map(|note| word_after(note, "so a backend gets "));
-        let target = stripped.map_or_else(|| path.to_owned(), |path| format!("{path}{query}"));
-        ending.unwrap_or_else(|| Self::forwarded(app, &target))
+        ending.unwrap_or_else(|| Self::forwarded(app, stripped.unwrap_or(path)))
     }
 
     fn of_note(note: &str, method: &str) -> Option<Self> {
@@ -206,7 +204,7 @@ impl Outcome {
 
         let status = match word_after(note, "responds with ") {
             Some(status) => status,
-            None if note.contains("`clients` admits: none") || note.contains("`users`") => word_after(note, "get ")?,
+            None if note.contains("`users`") => word_after(note, "get ")?,
             None if note.contains("`auth`") => word_after(note, "all requests get ")?,
             None if note.contains("`max-body`") && method == "POST" => word_after(note, "bodies get ")?,
             None => return None,

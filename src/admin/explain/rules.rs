@@ -3,7 +3,9 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Duration;
 
-use scrimp_model::app::{Case, FixedHeader, LoginServer, Place, RateLimit, RuleTable, without_ignored_parameters};
+use scrimp_model::app::{
+    Case, Clients, FixedHeader, LoginServer, Place, RateLimit, RuleTable, without_ignored_parameters,
+};
 use scrimp_model::fate::{self, Fate, Step, Stripped};
 use scrimp_model::path::RequestPath;
 use scrimp_pools::pool::{Pool, Pools};
@@ -71,6 +73,9 @@ impl Notes<'_> {
     fn add_step(&mut self, step: Step<'_>) -> ControlFlow<()> {
         match step {
             Step::Canonical(host) => self.redirect("canonical", host.as_str())?,
+            Step::CheckClient(clients) if *clients == Clients::none() => {
+                self.respond("clients", "admits: none, and responds with 403")?;
+            }
             Step::CheckClient(clients) => self.add("clients", &format!("admits: {clients}; others get 403")),
             Step::LimitRate(RateLimit { rate, burst, .. }) => {
                 let effect = format!("allows each client {rate} at each balancer, and {burst} at once; more get 429");
@@ -114,7 +119,10 @@ impl Notes<'_> {
         if self.table.strip_path {
             let prefix = &self.table.prefix;
             match fate::strip_path(self.path, prefix, self.is_get_or_head()) {
-                Stripped::Path(path) => self.add("strip-path", &format!("removes {prefix}, so a backend gets {path}")),
+                Stripped::Path(path) => {
+                    let query = self.path.query().map_or_default(|query| format!("?{query}"));
+                    self.add("strip-path", &format!("removes {prefix}, so a backend gets {path}{query}"));
+                }
                 Stripped::Redirect(location) => self.redirect("strip-path", &location)?,
                 Stripped::Unclear => {
                     self.respond("strip-path", &format!("responds with 400 to a path that leaves {prefix}"))?;
