@@ -246,7 +246,8 @@ fn is_obvious_default(before: &str, reference: &str, after: &str) -> bool {
         before.is_empty() || before.starts_with("${") || before.starts_with('/') || before.contains("://");
     let is_in_word = before.ends_with(char::is_alphanumeric) || after.starts_with(char::is_alphanumeric);
     let is_whole_part = (before.is_empty() || before.ends_with(['/', ':'])) && after.starts_with([':', '@']);
-    let is_in_password = after.contains('@') && !is_whole_part;
+    let rest_of_word = after.split(char::is_whitespace).next().unwrap_or_default();
+    let is_in_password = rest_of_word.contains('@') && !is_whole_part;
 
     is_template
         && !is_in_word

@@ -24,6 +24,7 @@ fn usual_syntax_is_read() {
         ("A=\"one \n\n# two\n\\\"${B}\\\"\"\nC=c", "one \n\n# two\n\"b\""),
         ("A='{\n\"$a\": \"\\\\\"\n}'", "{\n\"$a\": \"\\\\\"\n}"),
         (r#"A="-----BEGIN KEY-----\nabc\n""#, "-----BEGIN KEY-----\nabc\n"),
+        ("A=\"${N:-App} <a@b.c>\"", "App <a@b.c>"),
         ("A=db://${U:-u}:${P:-p}@${H:-h}.example/${D:-d}?s=${S:-s}", "db://u:p@h.example/d?s=s"),
         ("A=/log/${N:-app}.log", "/log/app.log"),
         ("A=${C:-${D:-d}},${E:-e}", "d,e"),
