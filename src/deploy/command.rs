@@ -142,11 +142,11 @@ pub enum Outcome<E> {
 /// How far the migration has got. It has no undo.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Migration {
-    /// It has not started.
+    /// The migration has not started.
     NotRun,
-    /// It has started, and not succeeded.
+    /// The migration has started, and not succeeded.
     Unfinished,
-    /// It has succeeded.
+    /// The migration has succeeded.
     Finished,
 }
 

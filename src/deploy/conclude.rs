@@ -8,8 +8,8 @@
 
 use std::collections::VecDeque;
 
-use crate::apply;
-use crate::site::{Cohort, Comparison};
+use crate::apply::{self, Event};
+use crate::site::Cohort;
 
 /// The version of a site that stays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,17 +52,6 @@ fn plan(ending: Ending) -> VecDeque<Action> {
         actions.push_front(Action::AdoptSaved);
     }
     actions
-}
-
-/// The result of an action.
-#[derive(Debug)]
-pub enum Event<E> {
-    /// The action has succeeded.
-    Done,
-    /// The result of `Compare`.
-    Compared(Comparison),
-    /// The action has failed.
-    Failed(E),
 }
 
 /// The state of the backend while it ends a deploy.

@@ -17,9 +17,9 @@ pub const OLD_WORKERS_MAX: usize = 32;
 /// What a program is for. That decides how it is stopped, replaced and monitored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProgramKind {
-    /// It serves applications, which drain before it stops.
+    /// A server has applications, which drain before it stops.
     Server,
-    /// It runs jobs in the background, and may finish the current one before it stops.
+    /// A worker runs jobs in the background, and may finish the current one before it stops.
     Worker,
 }
 

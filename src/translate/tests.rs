@@ -57,7 +57,7 @@ pub(super) fn reached(text: &str, request: &str) -> Option<String> {
     let is_open = RuleTable::merge(prefix, &settings, &settings).is_none_or(|table| {
         let path = &scrimp_model::path::RequestPath::read(path);
         let found = table.find(method, path, false);
-        let rule_responds = found.respond().is_some() || found.values.redirect(path).is_some() || table.hides(path);
+        let rule_responds = found.respond().is_some() || found.values.redirect.is_some() || table.hides(path);
         found.guard.clients.is_none() && found.guard.users.is_none() && !rule_responds
     });
 

@@ -321,7 +321,8 @@ impl World {
     }
 
     fn conclude(&mut self, ending: Ending) -> Result<(), Injected> {
-        use conclude::{Action, Event};
+        use apply::Event;
+        use conclude::Action;
 
         let mut machine = conclude::Machine::new(ending);
         while let Some(action) = machine.next_action() {

@@ -46,16 +46,16 @@ pub struct Restarted {
 /// How a new program serves.
 #[derive(Debug, Default)]
 pub(super) enum Service {
-    /// It had no applications to drain.
+    /// The program had no applications to drain.
     #[default]
     Running,
-    /// It has taken over at other ports. If it got no request during `--watch`, this has the only check that it passed.
+    /// The program has taken over at other ports. If it got no request during `--watch`, this has its only check.
     TookOver(Option<OnlyCheck>),
     /// Its applications were paused, and their undrain has ended with this message.
     Undrained(String),
     /// The user keeps its applications drained.
     Drained,
-    /// It is the worker with this name.
+    /// The program is the worker with this name.
     Worker(ProgramName),
 }
 

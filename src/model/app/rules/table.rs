@@ -442,12 +442,6 @@ fn overrides_method(query: &str) -> bool {
 }
 
 impl PathValues {
-    /// Returns the `Location` for a request, or `None` if it is not redirected.
-    #[must_use]
-    pub fn redirect(&self, path: &RequestPath<'_>) -> Option<String> {
-        self.redirect.as_ref().map(|redirect| redirect.location(path))
-    }
-
     /// Whether servers could disagree on whether this entry matches, because they normalize the end of the path
     /// differently. nginx reads `/a/.` as `/a/`, and Caddy as `/a`. Call it only for a path that is not plain.
     fn has_unclear_end(&self, path: &RequestPath<'_>, ends_with_dots: bool) -> bool {

@@ -89,7 +89,7 @@ fn values(table: &RuleTable, target: &str) -> String {
             .as_ref()
             .map(|server| if let LoginServer::At(name) = server { name.to_string() } else { "tie".to_owned() }),
         found.respond().map(|response| response.status().to_string()),
-        values.redirect(&RequestPath::read(target)),
+        values.redirect.as_ref().map(|redirect| redirect.location(&RequestPath::read(target))),
         values.max_body.map(|bytes| format!("{bytes}B")),
         response.timeout.map(|timeout| format!("{timeout:?}")),
     ];

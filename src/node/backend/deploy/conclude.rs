@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use scrimp_config::{AppConfig, Config, Reread};
-use scrimp_deploy::conclude::{Action, Ending, Event, Machine};
+use scrimp_deploy::apply::Event;
+use scrimp_deploy::conclude::{Action, Ending, Machine};
 use scrimp_deploy::restart::Purpose;
 use scrimp_model::member::Role;
 use scrimp_model::name::{AppName, ProgramName, SiteName};
