@@ -91,6 +91,7 @@ impl LbConfig {
         let pools = PoolSettings {
             allow,
             direct,
+            tunnel_obstacle: None,
             policy,
             https_redirect: proxy.https.redirect,
             can_hold: is_proxy,

@@ -631,6 +631,18 @@ pub(super) fn nginx_program(config: &Config) -> Option<&str> {
     program_of(check).filter(|program| is_nginx(program))
 }
 
+/// Returns the words that run the nginx of the check command, such as `docker exec web nginx`.
+pub(super) fn nginx_command(config: &Config) -> Option<Vec<String>> {
+    if let Some(program) = nginx_program(config) {
+        return Some(vec![program.to_owned()]);
+    }
+
+    let check = config.check.as_deref()?;
+    let end = check.iter().rposition(|word| is_nginx(word))?;
+    let (command, options) = check.split_at(end + 1);
+    options.iter().any(|word| word == "-t").then(|| command.to_vec())
+}
+
 /// Returns the program that a command runs, with or without `sudo`.
 fn program_of(command: &[String]) -> Option<&str> {
     command.iter().map(String::as_str).find(|word| *word != "sudo" && *word != "-n")

@@ -7,16 +7,14 @@ use std::time::Instant;
 
 use scrimp_model::Failure;
 use scrimp_model::name::AppName;
-use scrimp_model::pool_settings::Direct;
 use scrimp_model::tunnel::is_alias;
 use scrimp_pools::pool::{AutoHttps, Pools, Route};
 use scrimp_report::{OfferProblem, UnservedRoute, Verdict};
-use scrimp_sys::users;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::oversize::{self, Nodes};
-use crate::{Error, Generator, Managed, Rendered, Renderer, Run, apply, omitted, rejected};
+use crate::{Error, Generator, Managed, Rendered, Renderer, Run, apply, omitted, rejected, worker_user};
 
 /// Maximum number of dry runs that wait for the generator.
 const WAITING_MAX: usize = 16;
@@ -167,21 +165,13 @@ impl Run {
         self.find_taken_port(&routes, pools).await.as_ref().map(refuses)
     }
 
-    /// Returns one of `routes` that may take the tunnel in `pools`, if the tunnel would refuse the running workers.
+    /// Returns one of `routes` that takes the tunnel in `pools`, if the tunnel would refuse the running workers.
     fn find_refused_workers(&self, routes: &[Route], pools: &Pools) -> Option<UnservedRoute> {
         let is_tunnelled =
             |route: &&Route| pools.endpoints.keys().any(|(app, address)| *app == route.pool.app && is_alias(*address));
+        let route = routes.iter().find(is_tunnelled)?;
 
-        // By default a site on this machine takes the tunnel too, but only once it has a release, which a proposal lacks.
-        let is_tunnel_default = pools.settings.direct == Direct::Unset;
-        let route = routes.iter().find(|route| is_tunnel_default || is_tunnelled(route))?;
-
-        let program = self.generator.apply.program();
-        let user = program.refused_user(self.generator.admitted_user)?;
-        let cause = Failure::new(
-            format!("the tunnel does not admit the user {}, who runs {}", users::name_of(user), program.name()),
-            format!("set user = \"{user}\" in [lb.generate] on that balancer, and run `scrimp reload`"),
-        );
+        let cause = worker_user::refusal(self.generator.apply.program(), self.generator.admitted_user)?;
         Some(unserved(route, cause))
     }
 

@@ -115,11 +115,7 @@ pub fn has_server_on(port: &str, text: &str) -> bool {
 
 /// Returns the ports on which the nginx configuration `text` listens.
 pub(crate) fn listen_ports(text: &str) -> BTreeSet<u16> {
-    let port = |directive: &Directive<'_>| match directive.words.as_slice() {
-        ["listen", address, ..] => address.rsplit(':').next()?.parse().ok(),
-        _ => None,
-    };
-    directives(text).iter().filter_map(port).collect()
+    directives(text).iter().filter_map(|directive| directive.tcp_port()?.parse().ok()).collect()
 }
 
 /// Whether the nginx configuration `text` listens on the TCP `port` at all addresses. While nginx has a port at only
@@ -161,8 +157,13 @@ impl<'a> Directive<'a> {
 
     /// Whether this is a directive `listen` for a TCP port, at any address.
     fn listens_on(&self, port: &str) -> bool {
-        matches!(self.words.as_slice(), ["listen", address, ..] if address.rsplit(':').next() == Some(port))
-            && !self.words.contains(&"udp")
+        self.tcp_port() == Some(port)
+    }
+
+    /// Returns the port of a directive `listen` for TCP.
+    fn tcp_port(&self) -> Option<&'a str> {
+        let ["listen", address, options @ ..] = self.words.as_slice() else { return None };
+        if options.contains(&"udp") { None } else { address.rsplit(':').next() }
     }
 
     /// Returns the port of a directive `listen … default_server` that is for all addresses.

@@ -57,6 +57,7 @@ pub mod settings;
 pub mod target;
 pub mod template;
 pub mod variables;
+pub mod worker_user;
 pub mod workers;
 
 use std::collections::BTreeSet;
@@ -243,13 +244,13 @@ impl Renderer {
 
         let environment = Environment {
             ipv6: TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok(),
-            has_keepalive_min_timeout: apply::nginx_program(config).is_some_and(nginx::has_keepalive_min_timeout),
+            has_keepalive_min_timeout: apply::nginx_command(config).is_some_and(nginx::has_keepalive_min_timeout),
             certificates: config.certificates.iter().map(CertificateNames::load).collect::<Result<_, _>>()?,
             backend_tls,
             lb: config.lb.clone(),
             ready_address: ready_path::Address::of(&config.target),
             passwords: passwords::directory(&config.target),
-            reload_marker: reload_guard::visible_marker_path(&config.target),
+            reload_marker: reload_guard::marker_path(&config.target),
             ..Environment::default()
         };
         Ok(Self { source: config.template.clone(), template, environment })
@@ -358,7 +359,7 @@ impl Generator {
             counters,
             files_hash: hash_files(&config),
             expects_members: true,
-            admitted_user: workers::user(&config),
+            admitted_user: worker_user::find(&config),
             dry_runs: DryRuns::new(),
             target: config.target,
         })

@@ -3,6 +3,10 @@
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
 
 use scrimp_model::name::Port;
 
@@ -11,6 +15,9 @@ use super::target::is_same_file;
 
 /// Maximum number of ignored server names that are reported.
 const IGNORED_NAMES_MAX: usize = 10;
+
+/// Timeout for `nginx -v`. It takes milliseconds, unless a container's engine hangs.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The block of nginx.conf that a file belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,11 +39,18 @@ impl Block {
     }
 }
 
-/// Returns whether `program` is nginx 1.27.4 or later, which knows `keepalive_min_timeout`. Returns `false` if it cannot
-/// be run. Blocks for the few milliseconds that `nginx -v` takes.
-pub(crate) fn has_keepalive_min_timeout(program: &str) -> bool {
-    let Ok(output) = std::process::Command::new(program).arg("-v").output() else { return false };
-    version(&String::from_utf8_lossy(&output.stderr)).is_some_and(|version| version >= [1, 27, 4])
+/// Returns whether `command` runs nginx 1.27.4 or later, which knows `keepalive_min_timeout`. Returns `false` if it
+/// fails. Blocks while `nginx -v` runs, for at most [`VERSION_TIMEOUT`].
+pub(crate) fn has_keepalive_min_timeout(command: Vec<String>) -> bool {
+    let (sender, receiver) = mpsc::channel();
+    let ask = move || {
+        let (program, arguments) = command.split_first()?;
+        let output = Command::new(program).args(arguments).arg("-v").stdin(Stdio::null()).output().ok()?;
+        sender.send(version(&String::from_utf8_lossy(&output.stderr))?).ok()
+    };
+
+    let _ = thread::Builder::new().spawn(ask);
+    receiver.recv_timeout(VERSION_TIMEOUT).is_ok_and(|version| version >= [1, 27, 4])
 }
 
 /// Parses the output of `nginx -v`. Returns `None` for a fork, because its numbers say nothing about its directives.

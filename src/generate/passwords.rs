@@ -18,7 +18,7 @@ use crate::rules::UserList;
 
 /// Returns the hidden directory for password files, next to the generated file `target`.
 pub(crate) fn directory(target: &Path) -> PathBuf {
-    crate::target::hidden_sibling(&std::path::absolute(target).unwrap_or_else(|_| target.to_owned()), "users")
+    crate::target::absolute_sibling(target, "users")
 }
 
 /// Writes the password files that the rendered configuration `text` refers to, unless they exist.

@@ -4,12 +4,13 @@
 //! built-in templates have *guards* against that: `grace` for HAProxy, and `keepalive_min_timeout` for nginx 1.27.4 or
 //! later. An older nginx has no such setting. So its file ends each connection with the next response while a
 //! [`Marker`] exists, and scrimp creates the marker a second before it reloads. That misses a client which is silent
-//! for longer, and on a host with an `h2` or `h2c` application, the paths with `%` or `//`.
+//! for longer, and one that asks an `h2` or `h2c` application over HTTP/1.1 only for paths with `%` or `//`.
 //!
 //! A guard works only once it is loaded. So a running file that lacks nothing but its guards stays, until a reload is
 //! needed for another reason.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
+use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use std::time::Duration;
 
 use scrimp_pools::pool::Pools;
 use scrimp_sys::procfs;
+use tracing::warn;
 
 use crate::managed::AcmeCertificates;
 use crate::variables::Environment;
@@ -28,20 +30,21 @@ const NOTICE: Duration = Duration::from_secs(1);
 /// The permission bit that lets all users look up a name in a directory.
 const WORLD_SEARCHABLE: u32 = 0o001;
 
-/// Returns the path of the marker for the generated file `target`.
-pub(crate) fn marker_path(target: &Path) -> PathBuf {
-    target::hidden_sibling(&std::path::absolute(target).unwrap_or_else(|_| target.to_owned()), "reloading")
-}
+/// The runtime directory of the service, which all users can enter.
+const RUNTIME_DIRECTORY: &str = "/run/scrimp-lb";
 
-/// Returns the path of the marker if all users can look for it. Otherwise nginx's workers would log an error for each
-/// request.
-pub(crate) fn visible_marker_path(target: &Path) -> Option<PathBuf> {
+/// Returns the path of the marker for the generated file `target`. It is next to that file if all users can look for it
+/// there. Otherwise nginx's workers would miss it, and log an error for each request.
+pub(crate) fn marker_path(target: &Path) -> PathBuf {
     let is_searchable = |directory: &Path| {
         fs::metadata(directory).is_ok_and(|found| found.permissions().mode() & WORLD_SEARCHABLE != 0)
     };
 
-    let marker = marker_path(target);
-    marker.ancestors().skip(1).all(is_searchable).then_some(marker)
+    let beside = target::absolute_sibling(target, "reloading");
+    if beside.ancestors().skip(1).all(is_searchable) {
+        return beside;
+    }
+    Path::new(RUNTIME_DIRECTORY).join(beside.file_name().unwrap_or_default())
 }
 
 /// The file that tells nginx to keep no connection. It is removed when this value is dropped.
@@ -63,7 +66,11 @@ impl Marker {
 
         let ports = include::listen_ports(text);
         let create = move || {
-            Ok(File::create_new(&path).ok().map(|_| Self { path, has_clients: procfs::has_tcp_client(&ports) }))
+            if let Err(error) = create_marker(&path) {
+                warn!("cannot create {}, so this reload can cut kept connections: {error}", path.display());
+                return Ok(None);
+            }
+            Ok(Some(Self { path, has_clients: procfs::has_tcp_client(&ports) }))
         };
         let marker = apply::blocking(create).await.ok()??;
 
@@ -80,6 +87,14 @@ impl Marker {
             tokio::time::sleep(NOTICE).await;
         }
     }
+}
+
+/// Creates the file. Without a service manager, the runtime directory must be created first.
+fn create_marker(path: &Path) -> io::Result<()> {
+    if path.starts_with(RUNTIME_DIRECTORY) && fs::create_dir(RUNTIME_DIRECTORY).is_ok() {
+        fs::set_permissions(RUNTIME_DIRECTORY, Permissions::from_mode(0o755))?;
+    }
+    File::create_new(path).map(drop)
 }
 
 impl Drop for Marker {

@@ -299,6 +299,11 @@ pub(crate) fn hidden_sibling(target: &Path, suffix: &str) -> PathBuf {
     target.with_file_name(name)
 }
 
+/// Like [`hidden_sibling`], for a path that appears in the generated file, and so must be absolute.
+pub(crate) fn absolute_sibling(target: &Path, suffix: &str) -> PathBuf {
+    hidden_sibling(&std::path::absolute(target).unwrap_or_else(|_| target.to_owned()), suffix)
+}
+
 /// Writes a new file and syncs it. An existing file is removed first and not opened: it could be a symbolic link.
 fn write_whole(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     remove_if_exists(path)?;

@@ -35,8 +35,8 @@ pub struct Environment {
     pub ipv6: bool,
     /// Whether nginx knows the directive `keepalive_min_timeout`.
     pub has_keepalive_min_timeout: bool,
-    /// The file that announces a reload to nginx, if its workers can look for it.
-    pub reload_marker: Option<PathBuf>,
+    /// The file that announces a reload to nginx.
+    pub reload_marker: PathBuf,
     /// Whether the lines that only protect kept connections in a reload are left out.
     pub omits_reload_guards: bool,
     /// The configured certificates with their names, in order of preference, followed by the certificates from ACME.
@@ -64,7 +64,7 @@ pub struct Model {
     pub ipv6: bool,
     /// Whether nginx knows the directive `keepalive_min_timeout`.
     pub has_keepalive_min_timeout: bool,
-    /// The file that exists from a second before a reload until its end. Empty if nginx's workers cannot look for it.
+    /// The file that exists from a second before a reload until its end.
     pub reload_marker: String,
     /// Whether to write the lines that only protect kept connections in a reload.
     pub guards_reloads: bool,
@@ -268,7 +268,7 @@ impl Model {
         Some(Self {
             ipv6: environment.ipv6,
             has_keepalive_min_timeout: environment.has_keepalive_min_timeout,
-            reload_marker: environment.reload_marker.as_ref().map_or_default(|path| path.display().to_string()),
+            reload_marker: environment.reload_marker.display().to_string(),
             guards_reloads: !environment.omits_reload_guards,
             lb: LbModel::new(&environment.lb),
             names_bucket_bytes: names_bucket_bytes(&http),

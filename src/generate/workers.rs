@@ -15,7 +15,7 @@ use std::time::Duration;
 use scrimp_model::Failure;
 use scrimp_sys::{procfs, users};
 
-use super::{Config, TemplateSource, apply, haproxy, include};
+use super::{Config, TemplateSource, haproxy, include};
 
 /// Timeout for new workers to start after a reload, and for old ones to stop accepting clients.
 const WORKERS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -105,15 +105,10 @@ impl Program {
         ))
     }
 
-    /// Returns the user of the workers if the tunnel would refuse them all, because they run neither as root, nor as
-    /// scrimp's user, nor as `admitted`.
-    pub(crate) fn refused_user(&self, admitted: Option<u32>) -> Option<u32> {
-        let is_admitted =
-            |user: &u32| [Some(0), Some(rustix::process::geteuid().as_raw()), admitted].contains(&Some(*user));
+    /// Returns the users of the workers that accept new clients.
+    pub(crate) fn running_users(&self) -> BTreeSet<u32> {
         let workers = self.workers(Generation::Current);
-        let users: BTreeSet<u32> =
-            workers.iter().filter_map(|worker| procfs::Process::with_id(worker.id)?.user()).collect();
-        if users.iter().any(is_admitted) { None } else { users.first().copied() }
+        workers.iter().filter_map(|worker| procfs::Process::with_id(worker.id)?.user()).collect()
     }
 
     /// Returns the program's worker processes of one generation.
@@ -123,51 +118,6 @@ impl Program {
             Self::Haproxy(target) => haproxy::workers(target, generation),
         }
     }
-}
-
-/// Returns the id of the user that runs the workers: `lb.generate.user`, or else the user in the program's main
-/// configuration file. Returns `None` if the user is unknown.
-///
-/// Running processes are not consulted, because any user can start one that looks like a worker.
-#[must_use]
-pub fn user(config: &Config) -> Option<u32> {
-    if config.lb.user.is_some() {
-        return config.lb.user;
-    }
-
-    let name = match Program::of(config) {
-        Program::Nginx(nginx) => nginx.user().or_else(|| checked_nginx(config)?.user())?,
-        Program::Haproxy(_) => haproxy::user(&haproxy_main_file(config)?)?.to_owned(),
-    };
-
-    match name.parse() {
-        Ok(id) => Some(id),
-        Err(_) => users::user(&name).map(|user| user.id),
-    }
-}
-
-/// Whether the settings leave open who runs the workers, as for a program in a container. The tunnel may then refuse them.
-#[must_use]
-pub fn is_user_unknown(config: &Config) -> bool {
-    // Without a user in its main file, HAProxy stays root.
-    let is_local_haproxy = matches!(Program::of(config), Program::Haproxy(_)) && haproxy_main_file(config).is_some();
-    user(config).is_none() && !is_local_haproxy
-}
-
-/// Returns the nginx of this machine that checks the file. A reload command such as a script is for the same one.
-fn checked_nginx(config: &Config) -> Option<Nginx> {
-    let is_checked_here = match &config.check {
-        None => matches!(config.template, TemplateSource::Nginx | TemplateSource::NginxStream),
-        Some(_) => apply::nginx_program(config).is_some(),
-    };
-    is_checked_here.then(|| Nginx::of(config.check.as_deref().unwrap_or_default()))
-}
-
-/// Reads the first file that HAProxy's check command names.
-fn haproxy_main_file(config: &Config) -> Option<String> {
-    let check = config.check.as_deref().unwrap_or_default();
-    let main = check.iter().skip_while(|word| *word != "-f").nth(1).map_or(haproxy::MAIN_FILE, String::as_str);
-    fs::read_to_string(main).ok()
 }
 
 /// A snapshot of a program's worker processes.
@@ -241,7 +191,7 @@ impl Workers {
 /// Whether a process belongs to root or to scrimp's user. The name and arguments of a process prove nothing, because
 /// any user can choose them.
 pub(crate) fn has_trusted_user(process: &procfs::Process) -> bool {
-    process.user().is_some_and(|user| user == 0 || user == rustix::process::geteuid().as_raw())
+    process.user().is_some_and(users::is_root_or_own)
 }
 
 /// The nginx that a reload command is for.
@@ -257,7 +207,7 @@ pub struct Nginx {
 }
 
 impl Nginx {
-    fn of(reload: &[String]) -> Self {
+    pub(crate) fn of(reload: &[String]) -> Self {
         // A shell has an option -c too.
         let program = reload.iter().find(|word| *word != "sudo" && *word != "-n");
         let words = if program.is_some_and(|program| program.ends_with("sh")) { &[] } else { reload };
@@ -274,7 +224,7 @@ impl Nginx {
 
     /// Returns the name of the workers' user, or nginx's documented default `nobody`. Returns `None` if this nginx may
     /// run in a container.
-    fn user(&self) -> Option<String> {
+    pub(crate) fn user(&self) -> Option<String> {
         self.is_local.then(|| self.setting("user").unwrap_or_else(|| "nobody".to_owned()))
     }
 

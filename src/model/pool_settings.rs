@@ -6,7 +6,8 @@ mod direct;
 pub use allow::{Allow, AllowRule};
 pub use direct::Direct;
 
-use crate::app::PolicyName;
+use crate::Failure;
+use crate::app::{PRIVATE_NETWORKS, PolicyName};
 
 /// The settings in `[lb]` that decide how offers become pools. A reload replaces them as a whole.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -15,6 +16,8 @@ pub struct PoolSettings {
     pub allow: Allow,
     /// The networks in which requests may travel in clear text (`lb.direct`).
     pub direct: Direct,
+    /// Why the tunnel may refuse nginx or HAProxy. Without `lb.direct`, requests then stay direct where they can.
+    pub tunnel_obstacle: Option<Failure>,
     /// The default load balancing policy.
     pub policy: PolicyName,
     /// Whether port 80 redirects to HTTPS at all (`lb.https-redirect`).
@@ -39,11 +42,23 @@ pub struct PoolSettings {
     pub buffered_bytes_max: Option<u64>,
 }
 
+impl PoolSettings {
+    /// Returns the value of `lb.direct` that chooses the same paths as these settings.
+    #[must_use]
+    pub fn effective_direct(&self) -> Direct {
+        match (&self.direct, &self.tunnel_obstacle) {
+            (Direct::Unset, Some(_)) => Direct::Networks(PRIVATE_NETWORKS.to_vec()),
+            (direct, _) => direct.clone(),
+        }
+    }
+}
+
 impl Default for PoolSettings {
     fn default() -> Self {
         Self {
             allow: Allow::default(),
             direct: Direct::Unset,
+            tunnel_obstacle: None,
             policy: PolicyName::default(),
             https_redirect: true,
             can_hold: true,

@@ -22,15 +22,15 @@ use std::time::{Duration, Instant, SystemTime};
 
 use output::{Output, Running};
 use routing::Routing;
+pub(super) use routing::pool_settings;
 use scrimp_acme::Inbox;
 use scrimp_acme::certificate_files::{Snapshot, Watcher};
 use scrimp_config::{Config, LbConfig, Mode, Reread};
-use scrimp_generate::{TemplateSource, workers};
+use scrimp_generate::{TemplateSource, worker_user};
 use scrimp_model::Failure;
 use scrimp_model::app::AppState;
 use scrimp_model::member::Role;
 use scrimp_model::name::SiteName;
-use scrimp_model::pool_settings::Direct;
 use scrimp_model::shared_settings::SharedSetting;
 use scrimp_offer::{DRAIN_TIMEOUT, listed, offering};
 use scrimp_replication::removals;
@@ -39,7 +39,7 @@ use scrimp_report::requests::{DeployRequest, DeployStep, StepReply};
 use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::{AliasListeners, Broker, ExternalProxy};
 use tokio::sync::{mpsc, watch};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::reload::{Refusal, read_again};
@@ -54,6 +54,9 @@ const DRAIN_MIN: Duration = Duration::from_secs(5);
 /// Timeout for nginx or HAProxy to load a newly generated configuration. It allows for the minimum delay between
 /// reloads, and for validating the file.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How often to look at the user of nginx or HAProxy, which may start later than the balancer.
+const WORKER_USER_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs a balancer until a stop signal, or until a new process replaces it.
 ///
@@ -73,6 +76,10 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
             }
             Some(request) = deploy_requests.recv() => {
                 balancer.deploy(request, &read_config).await;
+                continue;
+            }
+            () = sleep(WORKER_USER_INTERVAL), if balancer.node.config.lb.mode == Mode::Generate => {
+                balancer.routing.check_worker_user();
                 continue;
             }
         };
@@ -161,7 +168,7 @@ impl Balancer {
         self.routing.offering.announce_deletions(&[], &new.apps).await;
         self.node.config.adopt_sites(&new);
         skipped::update(&self.node.config, &self.routing.offering);
-        self.routing.reload(&self.node.config, new.lb.pools.clone()).await;
+        self.routing.reload(&self.node.config, pool_settings(&new.lb)).await;
 
         self.node.config.lb.reload(new.lb);
         self.distribute_settings();
@@ -193,7 +200,7 @@ impl Balancer {
 
         self.node.config.adopt_sites(&new);
         skipped::update(&self.node.config, &self.routing.offering);
-        self.routing.reload(&self.node.config, new.lb.pools).await;
+        self.routing.reload(&self.node.config, pool_settings(&new.lb)).await;
         self.routing.offering.wait_until_in_roster().await;
         self.routing.wait_for_pools().await;
 
@@ -358,19 +365,5 @@ fn external_proxy(lb: &LbConfig) -> Option<ExternalProxy> {
     }
 
     let generate = lb.generate.as_ref()?;
-    Some(ExternalProxy { user: workers::user(generate), serves_tcp: generate.template != TemplateSource::Nginx })
-}
-
-/// Refuses an upgrade from 0.10 that would move requests into a tunnel which nginx or HAProxy may be unable to use. A
-/// trial cannot show that, because paths move only when the backends are upgraded too.
-pub(super) fn check_move_into_tunnel(lb: &LbConfig, old: &OldNode) -> anyhow::Result<()> {
-    let moves_paths = old.reached.is_of_first_release() && !old.members.is_empty() && lb.pools.direct == Direct::Unset;
-    let is_user_unknown = lb.mode == Mode::Generate && lb.generate.as_ref().is_some_and(workers::is_user_unknown);
-
-    anyhow::ensure!(
-        !(moves_paths && is_user_unknown),
-        "requests would take the tunnel, which admits only a known user of nginx or HAProxy. Set lb.generate.user. If that \
-         program has a network of its own, set lb.direct = [\"private\"] instead"
-    );
-    Ok(())
+    Some(ExternalProxy { user: worker_user::find(generate), serves_tcp: generate.template != TemplateSource::Nginx })
 }

@@ -173,10 +173,7 @@ impl Node {
         // from it before this one starts.
         let old = match takeover {
             Some(mut takeover) => {
-                let old_node = takeover.begin(&config.lb.pools.direct).await?;
-                if role == Role::Balancer {
-                    balancer::check_move_into_tunnel(&config.lb, &old_node)?;
-                }
+                let old_node = takeover.begin(&balancer::pool_settings(&config.lb).effective_direct()).await?;
                 Some((takeover, old_node))
             }
             None => None,

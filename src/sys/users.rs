@@ -37,6 +37,12 @@ pub fn user(name: &str) -> Option<User> {
     Some(User { id: user.uid.as_raw(), group: user.gid.as_raw() })
 }
 
+/// Whether `user` is root, or the user of this process.
+#[must_use]
+pub fn is_root_or_own(user: u32) -> bool {
+    user == 0 || user == process::geteuid().as_raw()
+}
+
 /// Returns the name of the user with this id, or the id itself if it has none.
 #[must_use]
 pub fn name_of(id: u32) -> String {

@@ -17,7 +17,7 @@ const NO_TUNNEL: Kind = Kind::new("no-tunnel", Alerting::Shared("tunnel of"));
 /// The problem that any client on the internet can reach an application directly, bypassing the balancer.
 const EXPOSED: Kind = Kind::new("exposed-app", Alerting::Shared("open port of"));
 
-/// The problem that requests to a backend from service discovery cross an untrusted network unencrypted.
+/// The problem that requests to a backend cross an untrusted network unencrypted.
 const UNENCRYPTED: Kind = Kind::new("unencrypted-backend", Alerting::Never);
 
 /// The problem that a member connects to a TCP application across an untrusted network, without the tunnel.
@@ -100,9 +100,16 @@ fn unencrypted(pools: &Pools) -> Vec<Problem> {
     keys.sort();
 
     let problem = |keys: &[&EndpointKey]| {
-        let (app, _) = keys.first()?;
+        let key @ (app, _) = *keys.first()?;
         let addresses = list_names(keys.iter().map(|(_, address)| address));
         let text = format!("requests to {app} at {addresses} are not encrypted");
+
+        let is_member = pools.endpoints.get(key)?.load.pass().is_some();
+        if is_member && let Some(obstacle) = &pools.settings.tunnel_obstacle {
+            let text = format!("{text}, because {}", obstacle.description());
+            return Some(Problem::new(app, text).with_fix(obstacle.fix().unwrap_or_default()));
+        }
+
         let fix = "run scrimp on that machine, use the protocol https or tls, or add a trusted network to lb.direct";
         Some(Problem::new(app, text).with_fix(fix))
     };

@@ -6,10 +6,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use scrimp_config::{AppConfig, Config, Mode};
+use scrimp_config::{AppConfig, Config, LbConfig, Mode};
 use scrimp_external_discovery::saved_lists::SavedLists;
 use scrimp_generate::omitted::TemplateSupport;
-use scrimp_generate::workers::Program;
+use scrimp_generate::worker_user;
+use scrimp_generate::workers::{Program, Workers};
 use scrimp_health::open_ports::PortTests;
 use scrimp_judge::WatchReports;
 use scrimp_model::closed_id::ClosedId;
@@ -141,7 +142,7 @@ impl Routing {
             open_in_old_processes: observers.takeover.open_in_old_processes.subscribe(),
             count_old_workers: is_generating.then(|| count_old_workers(generate.subscribe())),
             generate,
-            settings: watch::Sender::new(node.config.lb.pools.clone()),
+            settings: watch::Sender::new(pool_settings(&node.config.lb)),
             listed_apps: discovery.apps,
         };
 
@@ -191,6 +192,16 @@ impl Routing {
         self.offering.replace_apps(local_apps(config), Vec::new()).await;
     }
 
+    /// Updates whether the tunnel admits nginx or HAProxy. While no worker runs, the last finding stays.
+    pub(super) fn check_worker_user(&self) {
+        let is_running = |generate: &_| Workers::running(&Program::of(generate)).is_some();
+        let Some(generate) = self.generate.get().filter(is_running) else { return };
+
+        let found = worker_user::tunnel_obstacle(&generate);
+        self.settings
+            .send_if_modified(|settings| std::mem::replace(&mut settings.tunnel_obstacle, found.clone()) != found);
+    }
+
     /// Changes only the setting `lb.direct`, and waits until the pools have applied it.
     pub(super) async fn set_direct(&self, direct: Direct) {
         if self.settings.get().direct == direct {
@@ -213,6 +224,12 @@ impl Routing {
             let _ = timeout(UPDATE_TIMEOUT, self.pools.changed()).await;
         }
     }
+}
+
+/// Returns the pool settings of `lb`, with what this machine shows about the user of nginx or HAProxy.
+pub(crate) fn pool_settings(lb: &LbConfig) -> PoolSettings {
+    let generate = lb.generate.as_ref().filter(|_| lb.mode == Mode::Generate);
+    PoolSettings { tunnel_obstacle: generate.and_then(worker_user::tunnel_obstacle), ..lb.pools.clone() }
 }
 
 /// Returns the applications whose backends run no scrimp, and come from service discovery.

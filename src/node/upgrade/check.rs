@@ -183,11 +183,6 @@ impl Reached {
         obstacles.min_by_key(|obstacle| matches!(obstacle, Obstacle::Pending(_))).map_or(Ok(()), Err)
     }
 
-    /// Whether the old process is of version 0.10.
-    pub(crate) fn is_of_first_release(&self) -> bool {
-        self.backends.is_none()
-    }
-
     fn check_addresses(&self, pools: &Pools) -> Result<(), Obstacle> {
         let has_route = |address: &&SocketAddr| pools.routes.iter().any(|route| route.listen.get() == address.port());
         let Some(address) = self.unbound.iter().find(has_route) else { return Ok(()) };

@@ -8,6 +8,9 @@
 //! - The backend is not behind NAT, and the application listens at its address.
 //! - No probe has found that the direct connect fails while the tunnel works.
 //!
+//! The default needs a tunnel that admits nginx or HAProxy. Until that is certain, the paths in private networks are
+//! direct, as with 0.10, and the status reports them.
+//!
 //! A failing tunnel never makes a path direct. Backends from service discovery have no tunnel. A balancer reaches its
 //! own applications directly, with two exceptions: a Unix socket, and TCP or UDP at a loopback address. Such a program
 //! may trust every client at 127.0.0.1, so its connections go through the tunnel, which connects from 127.0.0.2.
@@ -36,8 +39,8 @@ pub enum Path {
         /// The tunnel to try if the direct connect fails. `None` while the node has no tunnel.
         fallback: Option<Arc<TunnelTarget>>,
     },
-    /// A direct connection without TLS, to a backend from service discovery that is outside the networks in which
-    /// `lb.direct` allows clear text.
+    /// A direct connection without TLS that `lb.direct` does not allow: to a backend from service discovery, or to a member
+    /// whose tunnel may refuse nginx or HAProxy.
     Unencrypted,
     /// The balancer uses the tunnel because direct connections fail, most likely at a firewall. It connects directly
     /// again when a probe succeeds.
@@ -120,6 +123,8 @@ impl<'a> Paths<'a> {
             Path::Tunnel { is_public: can_test && is_public(address.ip()) }
         } else if target.as_ref().is_some_and(|target| self.is_blocked(target, app.protocol)) {
             Path::Blocked
+        } else if self.is_unwillingly_direct(map, member, app) {
+            return Ok(Some(Way { address, tunnel: None, path: Path::Unencrypted }));
         } else {
             let fallback = target.filter(|target| self.has_tunnel(target));
             return Ok(Some(Way { address, tunnel: None, path: Path::Direct { fallback } }));
@@ -170,19 +175,24 @@ impl<'a> Paths<'a> {
 
     fn may_be_direct(&self, map: &ClusterMap<'_>, member: &Member, app: &App) -> bool {
         let direct = &self.inputs.settings.direct;
-        let ip = member.address.ip().to_canonical();
 
         // On its own machine, a balancer needs the tunnel only for a stable alias. Without one, each deploy would reload
         // nginx, which can lose a request.
         let is_generating = !self.inputs.settings.can_hold;
         let needs_stable_alias = is_generating && app.settings.release.is_some() && can_change_program(app);
-        let is_here = ip.is_loopback() || map.is_here(ip);
-        let takes_tunnel = direct.prefers_tunnel(member) && (!is_here || needs_stable_alias);
+        let can_use_tunnel = self.inputs.settings.tunnel_obstacle.is_none();
+        let takes_tunnel =
+            can_use_tunnel && direct.prefers_tunnel(member) && (!is_here(map, member) || needs_stable_alias);
 
         let mut ends = self.me.into_iter().chain([member]);
         let is_allowed = ends.all(|end| direct.tolerates(end.address.ip())) && !takes_tunnel;
         let is_possible = !member.is_behind_nat && !app.status.is_local_only;
         is_allowed && is_possible
+    }
+
+    /// Whether the direct path to `app` sends clear text to another machine, although the user has not chosen that.
+    fn is_unwillingly_direct(&self, map: &ClusterMap<'_>, member: &Member, app: &App) -> bool {
+        self.inputs.settings.direct.prefers_tunnel(member) && !is_here(map, member) && !app.protocol.is_tls()
     }
 
     /// Whether an application that would be reached directly must use the tunnel instead, because a firewall blocks its
@@ -235,6 +245,12 @@ fn aliases_after_renewals(last: &Pools, roster: &Roster) -> Arc<Aliases> {
     }
 
     aliases
+}
+
+/// Whether `member` runs on the balancer's machine.
+fn is_here(map: &ClusterMap<'_>, member: &Member) -> bool {
+    let ip = member.address.ip().to_canonical();
+    ip.is_loopback() || map.is_here(ip)
 }
 
 /// Whether an address can be reached from the internet. 100.64.0.0/10 cannot: providers and VPNs use it internally (RFC

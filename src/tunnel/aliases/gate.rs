@@ -8,7 +8,6 @@
 use std::net::SocketAddr;
 
 use parking_lot::Mutex;
-use rustix::process::geteuid;
 use scrimp_model::app::IpProtocol;
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_sys::sock_diag::user_of_client;
@@ -47,7 +46,7 @@ impl Gate {
             return is_open && proxy.is_some_and(|proxy| proxy.serves_tcp);
         };
 
-        let is_trusted = user == 0 || user == geteuid().as_raw() || proxy.is_some_and(|proxy| proxy.user == Some(user));
+        let is_trusted = users::is_root_or_own(user) || proxy.is_some_and(|proxy| proxy.user == Some(user));
         if is_trusted {
             return true;
         }

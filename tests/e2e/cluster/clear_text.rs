@@ -5,8 +5,8 @@ use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use socket2::{Domain, Protocol, Socket, Type};
 use support::hosts::{APP_PORT, GOSSIP_PORT, Lab};
@@ -104,6 +104,28 @@ fn request_to_another_machine_is_encrypted_and_does_not_look_local() {
 #[ignore = "needs namespaces and nft"]
 fn request_does_not_look_local_if_the_machine_cannot_reach_itself() {
     check_default(&[format!("iif lo ip daddr != 127.0.0.0/8 tcp dport {APP_PORT} drop")]);
+}
+
+#[test]
+#[ignore = "needs namespaces and nft"]
+fn requests_take_the_tunnel_once_it_knows_the_user_of_nginx() {
+    let mut lab = Lab::new(&["lb", "web"], false);
+    start_application(&lab);
+    let _web = start(&mut lab, "web", "backend", program().as_ref());
+
+    let target = lab.cluster.path("out.conf");
+    let settings =
+        format!("[lb]\nmode = 'generate'\n[lb.generate]\ntarget = {target:?}\ncheck = ['true']\nreload = ['true']\n");
+    let bind = lab.at("lb", GOSSIP_PORT).to_string();
+    let lb = lab.inside("lb", || lab.cluster.start("lb", "lb", &settings, &["--bind", &bind]));
+    lb.wait_ready_via("web", 1, Via::Direct);
+    lb.wait_problem(&["are not encrypted", "does not know which user runs nginx", "set user in [lb.generate]"]);
+
+    let config = fs::read_to_string(&lb.config).unwrap();
+    fs::write(&lb.config, config.replace("[lb.generate]\n", "[lb.generate]\nuser = 'daemon'\n")).unwrap();
+    lb.expect("reload", 0, &[]);
+    lb.wait_ready_via("web", 1, Via::Tunnel);
+    lb.wait_no_problem();
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::time::Duration;
 use std::{fs, thread};
 
-use scrimp_generate::{Config, TemplateSource};
+use scrimp_generate::{Config, TemplateSource, worker_user};
 use support::haproxy::Haproxy;
 use support::nginx::Nginx;
 use support::node::{Cluster, http_get, run};
@@ -224,9 +224,44 @@ fn tunnel_admits_the_workers_of_the_nginx_that_checks_the_file() {
 fn deploy_is_refused_if_the_tunnel_would_not_admit_the_workers() {
     let (_nginx, mut config) = nginx_behind_a_script();
     config.check = config.check.as_deref().map(as_script);
-    let machine = Machine::with_balancer(&generate_mode("nginx", &config, ""));
+    let machine = Machine::with_balancer(&generate_mode("nginx", &config, "direct = []"));
 
     assert_refused_early(&machine, &files_at(machine.listen.port()), "the tunnel does not admit the user daemon");
+}
+
+#[test]
+#[ignore = "needs root and nginx"]
+fn default_path_avoids_a_tunnel_that_would_not_admit_the_workers() {
+    let (_nginx, mut config) = nginx_behind_a_script();
+    config.check = config.check.as_deref().map(as_script);
+    let machine = Machine::with_balancer(&generate_mode("nginx", &config, ""));
+
+    machine.deploy(&files_at(machine.listen.port()), "20s", 0, &[]);
+    assert_eq!(http_get(machine.listen, "x", "/").unwrap().0, 200);
+}
+
+#[test]
+#[ignore = "needs root and nginx"]
+fn user_of_the_checked_nginx_counts_only_if_nothing_disproves_it() {
+    let (nginx, mut config) = nginx_behind_a_script();
+    let obstacle = |config: &Config| worker_user::tunnel_obstacle(config).map(|failure| failure.description());
+
+    let main = nginx.directory.path().join("nginx.conf");
+    let right = fs::read_to_string(&main).unwrap();
+    fs::write(&main, right.replace("user daemon;", "user nobody;")).unwrap();
+    eventually("a worker runs", || obstacle(&config).is_some());
+    assert_eq!(obstacle(&config).unwrap(), "the tunnel does not admit the user daemon, who runs nginx");
+
+    fs::write(&main, right).unwrap();
+    assert_eq!(obstacle(&config), None);
+
+    drop(nginx);
+    eventually("the workers have exited", || obstacle(&config).is_none());
+    let in_container = ["docker", "exec", "web", "nginx", "-s", "reload"].map(str::to_owned);
+    for reload in [in_container.to_vec(), as_script(&in_container)] {
+        config.reload = Some(reload);
+        assert_eq!(obstacle(&config).unwrap(), "the tunnel does not know which user runs nginx");
+    }
 }
 
 #[test]

@@ -233,26 +233,6 @@ fn only_a_backend_that_worked_before_blocks_an_upgrade_from_the_first_release() 
 }
 
 #[test]
-#[ignore = "interop: needs the first release"]
-fn upgrade_moves_no_unknown_nginx_into_the_tunnel() {
-    let (mut cluster, origin) = (Cluster::new(), Origin::named("shop"));
-    let target = cluster.path("out.conf");
-    let settings =
-        format!("mode = 'generate'\n[lb.generate]\ntarget = {target:?}\ncheck = ['true']\nreload = ['true']\n");
-    let start = |cluster: &Cluster, bind: &[&str]| cluster.balancer_at(cluster.ip, "lb", &settings, bind);
-    let lb = Service::start(&mut cluster, "lb", &support::require::tool("first-release/scrimp"), start);
-    let _web = cluster.backend("web", &[&format!("shop:{},listen={}", origin.port(), cluster.listen().port())]);
-    lb.node.wait_ready_backends("shop", 1);
-
-    lb.install(program().as_ref());
-    lb.node.expect("reload", 1, &["Set lb.generate.user"]);
-
-    let config = fs::read_to_string(&lb.node.config).unwrap();
-    fs::write(&lb.node.config, config.replace("[lb.generate]\n", "[lb.generate]\nuser = 'root'\n")).unwrap();
-    lb.upgrade(program().as_ref());
-}
-
-#[test]
 fn upgrade_closes_no_address_of_a_site() {
     let (mut cluster, origin) = (Cluster::new(), Origin::named("shop"));
     let listen = cluster.listen();

@@ -1,15 +1,16 @@
 //! Deploys behind a real nginx or HAProxy.
 
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, thread};
 
 use scrimp_generate::{Config, TemplateSource};
+use scrimp_model::certificate::ManagedSummary;
 use support::application::Application;
 use support::haproxy::Haproxy;
-use support::nginx::{Nginx, reload_marker};
+use support::nginx::{Nginx, member, pools, reload_marker, web};
 use support::node::{Cluster, Successor, Via, http_get};
 use support::service::Service;
 use support::site::generate_mode;
@@ -86,6 +87,16 @@ fn reload_of_nginx_loses_no_request() {
 #[test]
 #[ignore = "needs nginx"]
 fn announced_reload_changes_no_request() {
+    check_announced_reload(false);
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn announced_reload_changes_no_request_beside_an_h2c_application() {
+    check_announced_reload(true);
+}
+
+fn check_announced_reload(has_h2c: bool) {
     require::sandbox();
     let (nginx, cluster) = (Nginx::start(), Cluster::new());
     let origin = Origin::http(|request| Some(ok(&request.line)));
@@ -94,10 +105,22 @@ fn announced_reload_changes_no_request() {
     let _backend = cluster.backend("a", &[&format!("web:{},listen={}", origin.port(), listen.port())]);
     eventually("the site is served", || http_get(listen, "x", "/").is_ok_and(|(status, _)| status == 200));
 
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let rpc = format!("rpc:{}/h2c,listen={},path=/rpc", silent.local_addr().unwrap().port(), listen.port());
+    let _rpc = has_h2c.then(|| cluster.backend("b", &[&rpc]));
+    eventually("the file is complete", || fs::read_to_string(&config.target).unwrap().contains("grpc_pass") == has_h2c);
+
+    // On a host with two applications, this path is ambiguous.
+    let ambiguous = "/a%2Fb//c/../%41?x=%20";
+    let status = if has_h2c { 400 } else { 200 };
+    eventually("nginx has loaded it", || http_get(listen, "x", ambiguous).is_ok_and(|response| response.0 == status));
+
     let marker = reload_marker(&config.target);
     eventually("the reload has ended", || !marker.exists());
+
+    let odd = if has_h2c { "/a%20b//c/%41?x=%20" } else { ambiguous };
     for connection in ["keep-alive", "close"] {
-        for target in ["/", "/a%2Fb//c/../%41?x=%20", "/a%0Ab%3F?", "/scrimp-reload"] {
+        for target in ["/", odd, "/a%0Ab%3F?", "/scrimp-reload"] {
             let mut client = Wire::new(TcpStream::connect(listen).unwrap());
             client.send(format!("POST {target} HTTP/1.1\r\nhost: x\r\ncontent-length: 0\r\n\r\n"));
             let response = client.response();
@@ -146,6 +169,27 @@ fn reload_of_haproxy_announces_the_end_of_a_kept_connection() {
 fn reload_of_nginx_announces_the_end_of_a_kept_connection() {
     let nginx = Nginx::start();
     check_reload_is_announced(&start_site("nginx", &nginx.config(TemplateSource::Nginx), DIRECT));
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn reload_is_announced_if_the_directory_of_the_file_is_private() {
+    let nginx = Nginx::start();
+    let config = nginx.config(TemplateSource::Nginx);
+    fs::set_permissions(config.target.parent().unwrap(), fs::Permissions::from_mode(0o700)).unwrap();
+    check_reload_is_announced(&start_site("nginx", &config, DIRECT));
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn nginx_behind_another_command_is_asked_for_its_version() {
+    let nginx = Nginx::start();
+    let mut config = nginx.config(TemplateSource::Nginx);
+    let pools = pools(vec![member(1, "127.0.0.1", vec![web("web", 3000, 8080, &[])])]);
+    let plain = scrimp_generate::preview(&config, &pools, &ManagedSummary::default()).unwrap();
+
+    config.check.as_mut().unwrap().insert(0, "env".to_owned());
+    assert_eq!(scrimp_generate::preview(&config, &pools, &ManagedSummary::default()).unwrap(), plain);
 }
 
 /// Unlike the clients of [`Traffic`], this one does not check whether its idle connection is still open.
