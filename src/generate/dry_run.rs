@@ -14,7 +14,7 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::oversize::{self, Nodes};
-use crate::{Error, Generator, Managed, Rendered, Renderer, Run, apply, omitted, rejected, worker_user};
+use crate::{Error, Generator, Managed, Rendered, Renderer, Run, apply, omitted, rejected};
 
 /// Maximum number of dry runs that wait for the generator.
 const WAITING_MAX: usize = 16;
@@ -171,7 +171,7 @@ impl Run {
             |route: &&Route| pools.endpoints.keys().any(|(app, address)| *app == route.pool.app && is_alias(*address));
         let route = routes.iter().find(is_tunnelled)?;
 
-        let cause = worker_user::refusal(self.generator.apply.program(), self.generator.admitted_user)?;
+        let cause = self.generator.worker_user.refusal()?;
         Some(unserved(route, cause))
     }
 

@@ -45,6 +45,12 @@ pub(crate) fn workers(target: &Path, generation: Generation) -> BTreeSet<Worker>
     select(&processes(target), generation)
 }
 
+/// Reads the first file that the command `check` names, or else the default main file.
+pub(crate) fn read_main_file(check: &[String]) -> Option<String> {
+    let main = check.iter().skip_while(|word| *word != "-f").nth(1).map_or(MAIN_FILE, String::as_str);
+    fs::read_to_string(main).ok()
+}
+
 /// Returns the value of `user` or `uid` in the section `global` of a configuration.
 pub(crate) fn user(text: &str) -> Option<&str> {
     let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());

@@ -210,8 +210,7 @@ pub struct Generator {
     /// Whether other members are known to have offered applications before scrimp was restarted. If not, and service
     /// discovery supplies the backends, the first configuration file is written without waiting for members to join.
     pub expects_members: bool,
-    /// The user of the workers that the tunnel admits.
-    admitted_user: Option<u32>,
+    worker_user: worker_user::WorkerUser,
     dry_runs: DryRuns,
 }
 
@@ -250,9 +249,12 @@ impl Renderer {
             lb: config.lb.clone(),
             ready_address: ready_path::Address::of(&config.target),
             passwords: passwords::directory(&config.target),
-            reload_marker: reload_guard::marker_path(&config.target),
+            reload_marker: reload_guard::marker_path(config),
             ..Environment::default()
         };
+        if !environment.has_keepalive_min_timeout {
+            reload_guard::warn_if_marker_is_hidden(config);
+        }
         Ok(Self { source: config.template.clone(), template, environment })
     }
 
@@ -359,7 +361,7 @@ impl Generator {
             counters,
             files_hash: hash_files(&config),
             expects_members: true,
-            admitted_user: worker_user::find(&config),
+            worker_user: worker_user::WorkerUser::of(&config),
             dry_runs: DryRuns::new(),
             target: config.target,
         })

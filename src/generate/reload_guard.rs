@@ -22,7 +22,8 @@ use tracing::warn;
 
 use crate::managed::AcmeCertificates;
 use crate::variables::Environment;
-use crate::{Run, apply, include, target};
+use crate::worker_user::runs_in_container;
+use crate::{Config, Run, TemplateSource, apply, include, target};
 
 /// How long clients have to leave their kept connections before a reload.
 const NOTICE: Duration = Duration::from_secs(1);
@@ -33,18 +34,36 @@ const WORLD_SEARCHABLE: u32 = 0o001;
 /// The runtime directory of the service, which all users can enter.
 const RUNTIME_DIRECTORY: &str = "/run/scrimp-lb";
 
-/// Returns the path of the marker for the generated file `target`. It is next to that file if all users can look for it
-/// there. Otherwise nginx's workers would miss it, and log an error for each request.
-pub(crate) fn marker_path(target: &Path) -> PathBuf {
+/// Returns the path of the marker. It is next to the generated file if all users can look for it there. Otherwise
+/// nginx's workers would miss it, and log an error for each request.
+pub(crate) fn marker_path(config: &Config) -> PathBuf {
     let is_searchable = |directory: &Path| {
         fs::metadata(directory).is_ok_and(|found| found.permissions().mode() & WORLD_SEARCHABLE != 0)
     };
 
+    // A container has its own directories above the one that is mounted.
+    let depth = if runs_in_container(config) { 1 } else { usize::MAX };
+    let [beside, in_runtime_directory] = marker_paths(&config.target);
+    if beside.ancestors().skip(1).take(depth).all(is_searchable) { beside } else { in_runtime_directory }
+}
+
+/// Returns both places at which the marker of the generated file `target` can be.
+pub(crate) fn marker_paths(target: &Path) -> [PathBuf; 2] {
     let beside = target::absolute_sibling(target, "reloading");
-    if beside.ancestors().skip(1).all(is_searchable) {
-        return beside;
+    let in_runtime_directory = Path::new(RUNTIME_DIRECTORY).join(beside.file_name().unwrap_or_default());
+    [beside, in_runtime_directory]
+}
+
+/// Logs a warning if nginx runs in a container that cannot see the marker.
+pub(crate) fn warn_if_marker_is_hidden(config: &Config) {
+    let is_nginx_in_container = config.template == TemplateSource::Nginx && runs_in_container(config);
+    if is_nginx_in_container && marker_path(config).starts_with(RUNTIME_DIRECTORY) {
+        warn!(
+            "nginx's workers cannot enter the directory of {}, so a reload can cut kept connections. What to do: run \
+             `chmod o+x` on that directory, or use nginx 1.27.4 or later",
+            config.target.display()
+        );
     }
-    Path::new(RUNTIME_DIRECTORY).join(beside.file_name().unwrap_or_default())
 }
 
 /// The file that tells nginx to keep no connection. It is removed when this value is dropped.
@@ -59,10 +78,8 @@ impl Marker {
     /// Creates the marker of `target`, and gives nginx's clients time to leave. Does nothing unless the configuration
     /// `text` looks for the marker.
     pub(crate) async fn announce_reload(target: &Path, text: &str) -> Option<Self> {
-        let path = marker_path(target);
-        if !text.contains(path.to_str()?) {
-            return None;
-        }
+        let is_used = |path: &PathBuf| path.to_str().is_some_and(|path| text.contains(path));
+        let path = marker_paths(target).into_iter().find(is_used)?;
 
         let ports = include::listen_ports(text);
         let create = move || {

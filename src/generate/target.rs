@@ -160,7 +160,9 @@ impl Target {
             remove_if_exists(&self.rejected).map_err(|error| self.failed("remove the temporary file of", &error))?;
             self.discard()?;
         }
-        let _ = fs::remove_file(reload_guard::marker_path(&self.path));
+        for marker in reload_guard::marker_paths(&self.path) {
+            let _ = fs::remove_file(marker);
+        }
 
         Ok(was_interrupted)
     }

@@ -3,10 +3,10 @@
 //! The user comes from the settings. Running processes can only disprove it: any user can start a process that looks like
 //! a worker, and must gain no access by that.
 
-use std::fs;
 use std::path::Path;
 
 use scrimp_model::Failure;
+use scrimp_sys::procfs::Process;
 use scrimp_sys::users;
 
 use crate::workers::{Nginx, Program};
@@ -15,64 +15,84 @@ use crate::{Config, TemplateSource, apply, haproxy};
 /// The programs that run a command in a container.
 const CONTAINER_TOOLS: [&str; 5] = ["docker", "docker-compose", "nerdctl", "podman", "podman-compose"];
 
-/// Returns the id of the user that runs the workers: `lb.generate.user`, or else the user in the program's main
-/// configuration file. Returns `None` if the user is unknown.
-#[must_use]
-pub fn find(config: &Config) -> Option<u32> {
-    if config.lb.user.is_some() {
-        return config.lb.user;
-    }
-
-    let name = match Program::of(config) {
-        Program::Nginx(nginx) => nginx.user().or_else(|| checked_nginx(config)?.user())?,
-        Program::Haproxy(_) => haproxy::user(&haproxy_main_file(config)?)?.to_owned(),
-    };
-
-    match name.parse() {
-        Ok(id) => Some(id),
-        Err(_) => users::user(&name).map(|user| user.id),
-    }
+/// The user who runs the workers, according to the settings at the last start or reload.
+#[derive(Debug, Clone)]
+pub struct WorkerUser {
+    program: Program,
+    /// The user whom the tunnel admits: `lb.generate.user`, or else the one in the program's main configuration file.
+    pub id: Option<u32>,
+    /// Whether `id` is more than a guess. It may still be `None`, for an HAProxy that stays root.
+    is_known: bool,
 }
 
-/// Returns why the tunnel may refuse the workers, or `None` if nothing speaks against it.
-#[must_use]
-pub fn tunnel_obstacle(config: &Config) -> Option<Failure> {
-    let program = Program::of(config);
-    let admitted = find(config);
-    if let Some(refusal) = refusal(&program, admitted) {
-        return Some(refusal);
+impl WorkerUser {
+    /// Finds the user. Reads the main configuration file of nginx or HAProxy.
+    #[must_use]
+    pub fn of(config: &Config) -> Self {
+        let program = Program::of(config);
+        if let id @ Some(_) = config.lb.user {
+            return Self { program, id, is_known: true };
+        }
+
+        let (name, has_main_file) = match &program {
+            Program::Nginx(nginx) => (nginx.user().or_else(|| checked_nginx(config)?.user()), false),
+            Program::Haproxy(_) => {
+                let main = haproxy::read_main_file(config.check.as_deref().unwrap_or_default());
+                (main.as_deref().and_then(haproxy::user).map(str::to_owned), main.is_some())
+            }
+        };
+
+        let id = name.and_then(|name| name.parse().ok().or_else(|| Some(users::user(&name)?.id)));
+        Self { program, id, is_known: (id.is_some() || has_main_file) && !runs_in_container(config) }
     }
 
-    // Without a user in its main file, HAProxy stays root.
-    let is_local_haproxy = matches!(program, Program::Haproxy(_)) && haproxy_main_file(config).is_some();
-    let is_derived = !runs_in_container(config) && (admitted.is_some() || is_local_haproxy);
-    if config.lb.user.is_some() || is_derived {
-        return None;
+    /// Whether a worker runs, so that [`WorkerUser::tunnel_obstacle`] has seen one.
+    #[must_use]
+    pub fn has_workers(&self) -> bool {
+        !self.program.current_processes().is_empty()
     }
 
-    Some(Failure::new(
-        format!("the tunnel does not know which user runs {}", program.name()),
-        "set user in [lb.generate], or lb.direct = [\"private\"] for a container with a network of its own. Then run \
-         `scrimp reload`",
-    ))
-}
-
-/// Returns the error for a program whose running workers would all be refused by a tunnel that admits `admitted`.
-pub(crate) fn refusal(program: &Program, admitted: Option<u32>) -> Option<Failure> {
-    let running = program.running_users();
-    if running.iter().any(|user| users::is_root_or_own(*user) || Some(*user) == admitted) {
-        return None;
+    /// Returns why the workers may be unable to use the tunnel, or `None` if nothing speaks against it.
+    #[must_use]
+    pub fn tunnel_obstacle(&self) -> Option<Failure> {
+        let unknown = || {
+            Failure::new(
+                format!("the tunnel does not know which user runs {}", self.program.name()),
+                "set user in [lb.generate], or lb.direct = [\"private\"] for a container with a network of its own. Then \
+                 run `scrimp reload`",
+            )
+        };
+        self.refusal().or_else(|| (!self.is_known).then(unknown))
     }
 
-    let name = users::name_of(*running.first()?);
-    Some(Failure::new(
-        format!("the tunnel does not admit the user {name}, who runs {}", program.name()),
-        format!("set user = \"{name}\" in [lb.generate] on that balancer, and run `scrimp reload`"),
-    ))
+    /// Returns the error if workers run, and none of them can use the tunnel.
+    pub(crate) fn refusal(&self) -> Option<Failure> {
+        let program = self.program.name();
+        let (apart, here): (Vec<_>, Vec<_>) =
+            self.program.current_processes().into_iter().partition(Process::has_other_network);
+
+        if here.is_empty() && !apart.is_empty() {
+            return Some(Failure::new(
+                format!("{program} has a network of its own, from which it cannot reach the tunnel"),
+                "give its container the host's network, or set lb.direct = [\"private\"] and run `scrimp reload`",
+            ));
+        }
+
+        let running: Vec<u32> = here.iter().filter_map(Process::user).collect();
+        if running.iter().any(|user| users::is_root_or_own(*user) || Some(*user) == self.id) {
+            return None;
+        }
+
+        let name = users::name_of(*running.first()?);
+        Some(Failure::new(
+            format!("the tunnel does not admit the user {name}, who runs {program}"),
+            format!("set user = \"{name}\" in [lb.generate] on that balancer, and run `scrimp reload`"),
+        ))
+    }
 }
 
 /// Whether the reload command names a container tool, also inside the text of `sh -c`.
-fn runs_in_container(config: &Config) -> bool {
+pub(crate) fn runs_in_container(config: &Config) -> bool {
     let mut words = config.reload.iter().flatten().flat_map(|word| word.split_whitespace());
     words.any(|word| CONTAINER_TOOLS.iter().any(|tool| Path::new(word).ends_with(tool)))
 }
@@ -83,11 +103,4 @@ fn checked_nginx(config: &Config) -> Option<Nginx> {
     let is_checked_here = is_default_check || apply::nginx_program(config).is_some();
 
     (is_checked_here && !runs_in_container(config)).then(|| Nginx::of(config.check.as_deref().unwrap_or_default()))
-}
-
-/// Reads the first file that HAProxy's check command names.
-fn haproxy_main_file(config: &Config) -> Option<String> {
-    let check = config.check.as_deref().unwrap_or_default();
-    let main = check.iter().skip_while(|word| *word != "-f").nth(1).map_or(haproxy::MAIN_FILE, String::as_str);
-    fs::read_to_string(main).ok()
 }

@@ -105,10 +105,9 @@ impl Program {
         ))
     }
 
-    /// Returns the users of the workers that accept new clients.
-    pub(crate) fn running_users(&self) -> BTreeSet<u32> {
-        let workers = self.workers(Generation::Current);
-        workers.iter().filter_map(|worker| procfs::Process::with_id(worker.id)?.user()).collect()
+    /// Returns the workers that accept new clients.
+    pub(crate) fn current_processes(&self) -> Vec<procfs::Process> {
+        self.workers(Generation::Current).iter().filter_map(|worker| procfs::Process::with_id(worker.id)).collect()
     }
 
     /// Returns the program's worker processes of one generation.

@@ -22,11 +22,12 @@ use std::time::{Duration, Instant, SystemTime};
 
 use output::{Output, Running};
 use routing::Routing;
-pub(super) use routing::pool_settings;
+pub(super) use routing::{pool_settings, worker_user};
 use scrimp_acme::Inbox;
 use scrimp_acme::certificate_files::{Snapshot, Watcher};
 use scrimp_config::{Config, LbConfig, Mode, Reread};
-use scrimp_generate::{TemplateSource, worker_user};
+use scrimp_generate::TemplateSource;
+use scrimp_generate::worker_user::WorkerUser;
 use scrimp_model::Failure;
 use scrimp_model::app::AppState;
 use scrimp_model::member::Role;
@@ -39,7 +40,7 @@ use scrimp_report::requests::{DeployRequest, DeployStep, StepReply};
 use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::{AliasListeners, Broker, ExternalProxy};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep_until, timeout, timeout_at};
 use tracing::{info, warn};
 
 use super::reload::{Refusal, read_again};
@@ -56,7 +57,10 @@ const DRAIN_MIN: Duration = Duration::from_secs(5);
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How often to look at the user of nginx or HAProxy, which may start later than the balancer.
-const WORKER_USER_INTERVAL: Duration = Duration::from_secs(10);
+const WORKER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Minimum time between two such checks, because any local user can cause a refusal.
+const WORKER_CHECK_PAUSE: Duration = Duration::from_secs(1);
 
 /// Runs a balancer until a stop signal, or until a new process replaces it.
 ///
@@ -66,6 +70,7 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
     let executable = Executable::current();
     let (deploys, mut deploy_requests) = mpsc::channel(offering::REQUESTS_MAX);
     let mut balancer = Balancer::start(config, deploys).await?;
+    let mut workers_checked = Instant::now();
 
     loop {
         let event = tokio::select! {
@@ -78,7 +83,8 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
                 balancer.deploy(request, &read_config).await;
                 continue;
             }
-            () = sleep(WORKER_USER_INTERVAL), if balancer.node.config.lb.mode == Mode::Generate => {
+            () = next_worker_check(&balancer.tunnel.aliases, workers_checked), if balancer.routing.worker_user.is_some() => {
+                workers_checked = Instant::now();
                 balancer.routing.check_worker_user();
                 continue;
             }
@@ -168,7 +174,8 @@ impl Balancer {
         self.routing.offering.announce_deletions(&[], &new.apps).await;
         self.node.config.adopt_sites(&new);
         skipped::update(&self.node.config, &self.routing.offering);
-        self.routing.reload(&self.node.config, pool_settings(&new.lb)).await;
+        self.routing.worker_user = worker_user(&new.lb);
+        self.routing.reload(&self.node.config, &new.lb).await;
 
         self.node.config.lb.reload(new.lb);
         self.distribute_settings();
@@ -200,7 +207,7 @@ impl Balancer {
 
         self.node.config.adopt_sites(&new);
         skipped::update(&self.node.config, &self.routing.offering);
-        self.routing.reload(&self.node.config, pool_settings(&new.lb)).await;
+        self.routing.reload(&self.node.config, &new.lb).await;
         self.routing.offering.wait_until_in_roster().await;
         self.routing.wait_for_pools().await;
 
@@ -220,7 +227,7 @@ impl Balancer {
         self.node.floating.send_replace(lb.failover.floating_addresses());
 
         self.tunnel.aliases.set_udp_idle(lb.proxy.timeouts.udp_idle);
-        self.tunnel.aliases.set_external_proxy(external_proxy(lb));
+        self.tunnel.aliases.set_external_proxy(external_proxy(lb, self.routing.worker_user.as_ref()));
 
         if let Some(inbox) = &self.certificates.inbox {
             inbox.rekey(&self.node.config.cluster.keys);
@@ -359,11 +366,13 @@ fn share_settings(node: &Node) {
 
 /// Describes the nginx or HAProxy that connects to the loopback aliases of tunnelled backends. Returns `None` if the
 /// built-in proxy is used.
-fn external_proxy(lb: &LbConfig) -> Option<ExternalProxy> {
-    if lb.mode != Mode::Generate {
-        return None;
-    }
+fn external_proxy(lb: &LbConfig, user: Option<&WorkerUser>) -> Option<ExternalProxy> {
+    Some(ExternalProxy { user: user?.id, serves_tcp: lb.generate.as_ref()?.template != TemplateSource::Nginx })
+}
 
-    let generate = lb.generate.as_ref()?;
-    Some(ExternalProxy { user: worker_user::find(generate), serves_tcp: generate.template != TemplateSource::Nginx })
+/// Waits until it is time to look at the workers of nginx or HAProxy again, after a check at `last`. That is sooner if
+/// the tunnel refuses a connection. This is cancellation safe.
+async fn next_worker_check(aliases: &AliasListeners, last: Instant) {
+    sleep_until((last + WORKER_CHECK_PAUSE).into()).await;
+    let _ = timeout_at((last + WORKER_CHECK_INTERVAL).into(), aliases.next_refusal()).await;
 }

@@ -173,7 +173,8 @@ impl Node {
         // from it before this one starts.
         let old = match takeover {
             Some(mut takeover) => {
-                let old_node = takeover.begin(&balancer::pool_settings(&config.lb).effective_direct()).await?;
+                let settings = balancer::pool_settings(&config.lb, balancer::worker_user(&config.lb).as_ref());
+                let old_node = takeover.begin(&settings.effective_direct()).await?;
                 Some((takeover, old_node))
             }
             None => None,

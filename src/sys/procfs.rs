@@ -280,6 +280,15 @@ impl Process {
         self.0.status().is_ok_and(|status| status.nspid.is_some_and(|ids| ids.len() > 1))
     }
 
+    /// Returns whether the process is in another network namespace than this one.
+    ///
+    /// Only its owner may read the link `ns/net`. But each namespace has its own inodes for the files in `net`.
+    #[must_use]
+    pub fn has_other_network(&self) -> bool {
+        let inode = |process: &str| Some(rustix::fs::stat(format!("/proc/{process}/net/dev")).ok()?.st_ino);
+        inode("self").zip(inode(&self.id().to_string())).is_some_and(|(own, other)| own != other)
+    }
+
     /// Returns the soft limit `RLIMIT_LOCKS`, or `None` if there is none.
     #[must_use]
     pub fn lock_limit(&self) -> Option<u64> {

@@ -204,6 +204,11 @@ impl AliasListeners {
         self.gate.set(proxy);
     }
 
+    /// Waits until a process is refused because of its user. Returns at once if one was since the last call.
+    pub async fn next_refusal(&self) {
+        self.gate.refused.notified().await;
+    }
+
     /// Listens at the loopback aliases of the tunnelled endpoints in `pools`, and publishes in `taken` the aliases that
     /// another process has bound. Dropping the future closes the listeners, but not their connections.
     pub async fn run(self, mut pools: watch::Receiver<Arc<Pools>>, taken: watch::Sender<Arc<HashSet<SocketAddr>>>) {

@@ -74,7 +74,7 @@ impl Notes<'_> {
         match step {
             Step::Canonical(host) => self.redirect("canonical", host.as_str())?,
             Step::CheckClient(clients) if *clients == Clients::none() => {
-                self.respond("clients", "admits: none, and responds with 403")?;
+                self.respond("clients", "admits: none. It responds with 403")?;
             }
             Step::CheckClient(clients) => self.add("clients", &format!("admits: {clients}; others get 403")),
             Step::LimitRate(RateLimit { rate, burst, .. }) => {

@@ -17,7 +17,7 @@ const NO_TUNNEL: Kind = Kind::new("no-tunnel", Alerting::Shared("tunnel of"));
 /// The problem that any client on the internet can reach an application directly, bypassing the balancer.
 const EXPOSED: Kind = Kind::new("exposed-app", Alerting::Shared("open port of"));
 
-/// The problem that requests to a backend cross an untrusted network unencrypted.
+/// The problem that requests to a backend cross a network unencrypted, although `lb.direct` does not allow that.
 const UNENCRYPTED: Kind = Kind::new("unencrypted-backend", Alerting::Never);
 
 /// The problem that a member connects to a TCP application across an untrusted network, without the tunnel.
@@ -93,7 +93,7 @@ fn exposed(pools: &Pools) -> Vec<Problem> {
     problems.into_values().collect()
 }
 
-/// Returns one problem for each application with backends whose requests cross an untrusted network unencrypted.
+/// Returns one problem for each application with backends on the path [`Path::Unencrypted`].
 fn unencrypted(pools: &Pools) -> Vec<Problem> {
     let found = pools.endpoints.iter().filter(|(_, endpoint)| endpoint.path == Path::Unencrypted);
     let mut keys: Vec<&EndpointKey> = found.map(|(key, _)| key).collect();
@@ -104,6 +104,7 @@ fn unencrypted(pools: &Pools) -> Vec<Problem> {
         let addresses = list_names(keys.iter().map(|(_, address)| address));
         let text = format!("requests to {app} at {addresses} are not encrypted");
 
+        // Backends from service discovery have no credential, and no tunnel.
         let is_member = pools.endpoints.get(key)?.load.pass().is_some();
         if is_member && let Some(obstacle) = &pools.settings.tunnel_obstacle {
             let text = format!("{text}, because {}", obstacle.description());

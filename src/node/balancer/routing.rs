@@ -9,8 +9,8 @@ use std::time::{Duration, SystemTime};
 use scrimp_config::{AppConfig, Config, LbConfig, Mode};
 use scrimp_external_discovery::saved_lists::SavedLists;
 use scrimp_generate::omitted::TemplateSupport;
-use scrimp_generate::worker_user;
-use scrimp_generate::workers::{Program, Workers};
+use scrimp_generate::worker_user::WorkerUser;
+use scrimp_generate::workers::Program;
 use scrimp_health::open_ports::PortTests;
 use scrimp_judge::WatchReports;
 use scrimp_model::closed_id::ClosedId;
@@ -57,6 +57,8 @@ pub(super) struct Routing {
     /// The settings of generate mode, from which `count_old_workers` knows the program to look for.
     pub(super) generate: watch::Sender<Option<scrimp_generate::Config>>,
     settings: watch::Sender<PoolSettings>,
+    /// The user of nginx or HAProxy whom the tunnel admits. `None` with the built-in proxy.
+    pub(super) worker_user: Option<WorkerUser>,
     /// The applications whose backends come from service discovery.
     listed_apps: watch::Sender<Arc<Vec<AppConfig>>>,
 }
@@ -135,6 +137,7 @@ impl Routing {
 
         let generate = watch::Sender::new(node.config.lb.generate.clone());
         let is_generating = node.config.lb.mode == Mode::Generate;
+        let worker_user = worker_user(&node.config.lb);
         let routing = Self {
             pools,
             offering,
@@ -142,7 +145,8 @@ impl Routing {
             open_in_old_processes: observers.takeover.open_in_old_processes.subscribe(),
             count_old_workers: is_generating.then(|| count_old_workers(generate.subscribe())),
             generate,
-            settings: watch::Sender::new(pool_settings(&node.config.lb)),
+            settings: watch::Sender::new(pool_settings(&node.config.lb, worker_user.as_ref())),
+            worker_user,
             listed_apps: discovery.apps,
         };
 
@@ -185,19 +189,18 @@ impl Routing {
         Ok((routing, observers))
     }
 
-    /// Applies the pool settings and the applications of a reloaded configuration.
-    pub(super) async fn reload(&self, config: &Config, settings: PoolSettings) {
-        self.settings.send_replace(settings);
+    /// Applies the applications of `config`, and the pool settings of `lb`.
+    pub(super) async fn reload(&self, config: &Config, lb: &LbConfig) {
+        self.settings.send_replace(pool_settings(lb, self.worker_user.as_ref()));
         self.listed_apps.send_replace(Arc::new(listed_apps(config)));
         self.offering.replace_apps(local_apps(config), Vec::new()).await;
     }
 
     /// Updates whether the tunnel admits nginx or HAProxy. While no worker runs, the last finding stays.
     pub(super) fn check_worker_user(&self) {
-        let is_running = |generate: &_| Workers::running(&Program::of(generate)).is_some();
-        let Some(generate) = self.generate.get().filter(is_running) else { return };
+        let Some(user) = self.worker_user.as_ref().filter(|user| user.has_workers()) else { return };
 
-        let found = worker_user::tunnel_obstacle(&generate);
+        let found = user.tunnel_obstacle();
         self.settings
             .send_if_modified(|settings| std::mem::replace(&mut settings.tunnel_obstacle, found.clone()) != found);
     }
@@ -226,10 +229,14 @@ impl Routing {
     }
 }
 
-/// Returns the pool settings of `lb`, with what this machine shows about the user of nginx or HAProxy.
-pub(crate) fn pool_settings(lb: &LbConfig) -> PoolSettings {
-    let generate = lb.generate.as_ref().filter(|_| lb.mode == Mode::Generate);
-    PoolSettings { tunnel_obstacle: generate.and_then(worker_user::tunnel_obstacle), ..lb.pools.clone() }
+/// Finds the user of nginx or HAProxy. Returns `None` if the built-in proxy is used.
+pub(crate) fn worker_user(lb: &LbConfig) -> Option<WorkerUser> {
+    if lb.mode == Mode::Generate { lb.generate.as_ref().map(WorkerUser::of) } else { None }
+}
+
+/// Returns the pool settings of `lb`, with what keeps the workers of `user` from the tunnel.
+pub(crate) fn pool_settings(lb: &LbConfig, user: Option<&WorkerUser>) -> PoolSettings {
+    PoolSettings { tunnel_obstacle: user.and_then(WorkerUser::tunnel_obstacle), ..lb.pools.clone() }
 }
 
 /// Returns the applications whose backends run no scrimp, and come from service discovery.

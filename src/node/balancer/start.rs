@@ -225,7 +225,7 @@ impl Startup {
 
         let udp_idle = node.config.lb.proxy.timeouts.udp_idle;
         let aliases = AliasListeners::new(Arc::clone(&node.gossip.tunnels), node.relays.clone(), udp_idle);
-        aliases.set_external_proxy(external_proxy(&node.config.lb));
+        aliases.set_external_proxy(external_proxy(&node.config.lb, super::worker_user(&node.config.lb).as_ref()));
         node.spawn_relay(aliases.clone().run(self.pools.clone(), taken_aliases));
 
         let broker = Broker::new(Arc::clone(&node.gossip.tunnels), self.pools.clone(), node.stopping.clone());

@@ -12,6 +12,7 @@ use scrimp_model::app::IpProtocol;
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_sys::sock_diag::user_of_client;
 use scrimp_sys::users;
+use tokio::sync::Notify;
 
 const REFUSED: Kind = Kind::new("alias-client", Alerting::Never);
 
@@ -27,11 +28,15 @@ pub struct ExternalProxy {
 /// Decides which local processes may connect to the loopback addresses (aliases) that lead into tunnels. Holds the
 /// nginx or HAProxy that scrimp configures, or `None` if scrimp proxies in-process.
 #[derive(Debug, Default)]
-pub(crate) struct Gate(Mutex<Option<ExternalProxy>>);
+pub(crate) struct Gate {
+    proxy: Mutex<Option<ExternalProxy>>,
+    /// Signals that a user was refused.
+    pub(super) refused: Notify,
+}
 
 impl Gate {
     pub(super) fn set(&self, proxy: Option<ExternalProxy>) {
-        *self.0.lock() = proxy;
+        *self.proxy.lock() = proxy;
     }
 
     /// Returns whether the socket at `client` may connect to the loopback address `alias`, which leads into a tunnel.
@@ -41,7 +46,7 @@ impl Gate {
     /// its data and closes at once. In generate mode, a socket without a user is therefore admitted if `is_open`, which
     /// means that any process of this machine could reach the application through nginx anyway.
     pub(crate) fn admits(&self, protocol: IpProtocol, client: SocketAddr, alias: SocketAddr, is_open: bool) -> bool {
-        let proxy = *self.0.lock();
+        let proxy = *self.proxy.lock();
         let Some(user) = user_of_client(protocol, client, alias) else {
             return is_open && proxy.is_some_and(|proxy| proxy.serves_tcp);
         };
@@ -51,6 +56,7 @@ impl Gate {
             return true;
         }
 
+        self.refused.notify_one();
         let fix = match proxy {
             Some(_) => "set lb.generate.user if that is the user of nginx or HAProxy, or look for an intruder",
             None => "find that program, and let it use the application's listen port",

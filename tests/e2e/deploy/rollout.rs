@@ -1,11 +1,14 @@
 //! Old programs that must stay: for the other programs of their site, or for a balancer that cannot load a new file.
 
 use std::net::TcpListener;
+use std::process::Command;
 use std::time::Duration;
 use std::{fs, thread};
 
-use scrimp_generate::{Config, TemplateSource, worker_user};
+use scrimp_generate::worker_user::WorkerUser;
+use scrimp_generate::{Config, TemplateSource};
 use support::haproxy::Haproxy;
+use support::hosts::Lab;
 use support::nginx::Nginx;
 use support::node::{Cluster, http_get, run};
 use support::site::generate_mode;
@@ -242,9 +245,41 @@ fn default_path_avoids_a_tunnel_that_would_not_admit_the_workers() {
 
 #[test]
 #[ignore = "needs root and nginx"]
+fn path_follows_the_workers_and_not_an_edit_of_their_file() {
+    let (nginx, config) = nginx_behind_a_script();
+    let machine = Machine::with_balancer(&generate_mode("nginx", &config, ""));
+    machine.deploy(&files_at(machine.listen.port()), "20s", 0, &[]);
+
+    let main = nginx.directory.path().join("nginx.conf");
+    fs::write(&main, fs::read_to_string(&main).unwrap().replace("user daemon;", "user bin;")).unwrap();
+    let reload = config.reload.as_deref().unwrap();
+    assert!(Command::new(&reload[0]).args(&reload[1..]).status().unwrap().success());
+
+    eventually("the file avoids the tunnel", || {
+        !fs::read_to_string(&config.target).unwrap().contains("server 127.77.")
+    });
+    eventually("the site is served", || http_get(machine.listen, "x", "/").is_ok_and(|(status, _)| status == 200));
+}
+
+#[test]
+#[ignore = "needs root and nginx"]
+fn nginx_with_a_network_of_its_own_cannot_use_the_tunnel_as_any_user() {
+    require::root();
+    let (lab, mut nginx) = (Lab::new(&["container"], false), Nginx::prepare());
+    lab.inside("container", || nginx.launch());
+
+    let mut config = nginx.config(TemplateSource::Nginx);
+    config.lb.user = Some(0);
+    let user = WorkerUser::of(&config);
+    eventually("a worker runs", || user.has_workers());
+    assert!(user.tunnel_obstacle().unwrap().description().contains("nginx has a network of its own"));
+}
+
+#[test]
+#[ignore = "needs root and nginx"]
 fn user_of_the_checked_nginx_counts_only_if_nothing_disproves_it() {
     let (nginx, mut config) = nginx_behind_a_script();
-    let obstacle = |config: &Config| worker_user::tunnel_obstacle(config).map(|failure| failure.description());
+    let obstacle = |config: &Config| WorkerUser::of(config).tunnel_obstacle().map(|failure| failure.description());
 
     let main = nginx.directory.path().join("nginx.conf");
     let right = fs::read_to_string(&main).unwrap();
