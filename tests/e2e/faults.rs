@@ -163,7 +163,10 @@ fn short_histories_keep_the_invariants() {
     let kinds = histories.each_ref().map(|history| (history.has_nginx, history.is_planned()));
     assert_eq!(kinds, [(false, false), (true, false), (false, true), (true, false)]);
     assert!(histories[3].has_only_load());
-    let outcomes = run_all(&histories, &Bucket::start());
+
+    // Four clusters need almost two whole cores. They would miss their deadlines whenever a virtual machine gets less.
+    let bucket = Bucket::start();
+    let outcomes: Vec<_> = histories.chunks(2).flat_map(|pair| run_all(pair, &bucket)).collect();
     print_totals(&histories, &outcomes);
     let violations: Vec<_> = outcomes.iter().flat_map(|outcome| &outcome.violations).map(ToString::to_string).collect();
     assert!(violations.is_empty(), "{}", violations.join("\n"));
