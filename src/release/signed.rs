@@ -1,0 +1,1 @@
+//! Reads and verifies what deployers have signed. This module does no I/O.
