@@ -158,7 +158,7 @@ impl Laptop {
 }
 
 #[test]
-#[ignore = "needs ssh-keygen, Git, dash and BusyBox"]
+#[ignore = "interop: needs ssh-keygen, Git, dash and BusyBox"]
 fn commit_is_signed_with_its_settings_and_always_packed_alike() {
     for laptop in laptops() {
         laptop.configure("migrate = ./manage.py migrate --note='a \\n  $b' && echo \"é\"");
@@ -187,7 +187,7 @@ fn commit_is_signed_with_its_settings_and_always_packed_alike() {
 }
 
 #[test]
-#[ignore = "needs ssh-keygen, Git, dash and BusyBox"]
+#[ignore = "interop: needs ssh-keygen, Git, dash and BusyBox"]
 fn variables_are_signed_only_at_first_or_on_request() {
     const FILE: &[u8] = b"\xff\xfeA\0=\x001\0\r\0\n\0";
     for laptop in laptops() {
@@ -208,7 +208,7 @@ fn variables_are_signed_only_at_first_or_on_request() {
 }
 
 #[test]
-#[ignore = "needs ssh-keygen, Git, dash and BusyBox"]
+#[ignore = "interop: needs ssh-keygen, Git, dash and BusyBox"]
 fn build_runs_in_a_clean_copy_and_only_included_files_are_added() {
     const BUILD: &str = "umask 077; test ! -e shop.env; mkdir -p dist/lib cache/locked; cat ../library test >dist/app
         printf 'a\\r\\n' >dist/lib/crlf; git init -q dist/lib; echo '* text export-ignore' >dist/lib/.gitattributes
@@ -254,7 +254,7 @@ fn build_runs_in_a_clean_copy_and_only_included_files_are_added() {
 }
 
 #[test]
-#[ignore = "needs ssh-keygen, Git, dash and BusyBox"]
+#[ignore = "interop: needs ssh-keygen, Git, dash and BusyBox"]
 fn second_file_in_any_encoding_deploys_another_site() {
     let text =
         "\u{feff}# für Tests\r\nsite-file = staging.toml\r\nsite=staging\rbalancer = lb.invalid\r\nmachines = test";
@@ -269,7 +269,7 @@ fn second_file_in_any_encoding_deploys_another_site() {
 }
 
 #[test]
-#[ignore = "needs ssh-keygen, Git, dash and BusyBox"]
+#[ignore = "interop: needs ssh-keygen, Git, dash and BusyBox"]
 fn deletion_and_deployers_are_signed() {
     for mut laptop in laptops() {
         let Request::Delete { deletion, parcel } = laptop.deploy(&["--delete"]) else { panic!("no deletion") };
@@ -293,7 +293,7 @@ fn deletion_and_deployers_are_signed() {
 }
 
 #[test]
-#[ignore = "needs ssh-keygen, Git, dash and BusyBox"]
+#[ignore = "interop: needs ssh-keygen, Git, dash and BusyBox"]
 fn key_in_the_agent_signs() {
     for mut laptop in laptops() {
         fs::remove_file(laptop.path(".ssh/id_ed25519")).unwrap();
@@ -316,7 +316,7 @@ fn key_in_the_agent_signs() {
 }
 
 #[test]
-#[ignore = "needs ssh-keygen, Git, dash and BusyBox"]
+#[ignore = "interop: needs ssh-keygen, Git, dash and BusyBox"]
 fn reply_can_neither_run_a_command_nor_add_to_what_is_signed() {
     for laptop in laptops() {
         let (good, id, stranger) = (laptop.read("reply"), laptop.chain.cluster(), Key::new().public());
@@ -351,7 +351,7 @@ fn reply_can_neither_run_a_command_nor_add_to_what_is_signed() {
 }
 
 #[test]
-#[ignore = "needs ssh-keygen, Git, dash and BusyBox"]
+#[ignore = "interop: needs ssh-keygen, Git, dash and BusyBox"]
 fn bad_input_is_refused_before_any_connection() {
     for laptop in laptops() {
         for (lines, arguments, message) in [
@@ -383,7 +383,7 @@ fn bad_input_is_refused_before_any_connection() {
 }
 
 #[test]
-#[ignore = "needs ssh-keygen, Git, dash and BusyBox"]
+#[ignore = "interop: needs ssh-keygen, Git, dash and BusyBox"]
 fn user_learns_of_uncommitted_changes_and_of_failed_calls() {
     for laptop in laptops() {
         let outcome = || laptop.finish(&mut laptop.script(&[]));
