@@ -31,6 +31,11 @@ impl Unit {
         directories.iter().any(|directory| fs::symlink_metadata(Path::new(directory).join(name)).is_ok())
     }
 
+    /// Returns whether a unit with this file name is installed.
+    pub(super) fn exists(name: &str) -> bool {
+        UNIT_DIRECTORIES.iter().any(|directory| Path::new(directory).join(name).exists())
+    }
+
     /// Reads the unit of a role. Returns `None` if it is not installed.
     pub(super) fn of(role: Role) -> Option<Self> {
         let name = name(role);

@@ -30,6 +30,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The user of the balancer's service.
 const BALANCER_USER: &str = "scrimp";
 
+/// The service that applies releases.
+const APPLIER: &str = "scrimp-applier";
+
 /// The service manager of this machine.
 #[derive(Clone, Copy)]
 pub(super) enum Manager {
@@ -70,15 +73,7 @@ impl Manager {
             Self::OpenRc => format!("the log of {name}"),
         };
 
-        for line in &commands {
-            let mut words = line.split(' ');
-            let program = words.next().unwrap_or_default();
-            let status =
-                Command::new(program).args(words).status().await.with_context(|| format!("cannot run {program}"))?;
-            ensure!(status.success(), "`{line}` failed ({status}): {log} says why. Correct that, and run `{line}`");
-        }
-
-        Ok(())
+        run_all(&commands, &log).await
     }
 
     /// Returns the file with the variables of the balancer's service.
@@ -88,6 +83,33 @@ impl Manager {
             Self::OpenRc => "/etc/conf.d/scrimp-lb",
         }
     }
+}
+
+/// Runs commands of the service manager until one fails. `log` tells the user where to find the reason.
+async fn run_all(commands: &[String], log: &str) -> anyhow::Result<()> {
+    for line in commands {
+        let mut words = line.split(' ');
+        let program = words.next().unwrap_or_default();
+        let status =
+            Command::new(program).args(words).status().await.with_context(|| format!("cannot run {program}"))?;
+        ensure!(status.success(), "`{line}` failed ({status}): {log} says why. Correct that, and run `{line}`");
+    }
+
+    Ok(())
+}
+
+/// Starts the service that applies releases, now and at each boot. Call this once the machine has its main file and its
+/// deployers, and before [`start`], which may not return. A running service notices those files by itself.
+pub(crate) async fn start_applier() -> Result<(), ExitReason> {
+    let started = if Path::new("/run/systemd/system").is_dir() && Unit::exists(&format!("{APPLIER}.service")) {
+        run_all(&[format!("systemctl enable --quiet --now {APPLIER}")], &format!("`journalctl -u {APPLIER}`")).await
+    } else if Path::new("/run/openrc").is_dir() && Path::new("/etc/init.d").join(APPLIER).exists() {
+        let commands = [format!("rc-update --quiet add {APPLIER}"), format!("rc-service --ifstopped {APPLIER} start")];
+        run_all(&commands, &format!("the log of {APPLIER}")).await
+    } else {
+        return print(&format!("This machine has no service {APPLIER}. To get releases, run `scrimp applier` as root."));
+    };
+    Ok(started?)
 }
 
 /// Returns whether systemd has yet to finish a job for `unit`, such as its start during a boot.
