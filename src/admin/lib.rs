@@ -48,6 +48,7 @@ use scrimp_pools::pool::Pools;
 use scrimp_report::balancers::Balancers;
 use scrimp_report::failover::{FailoverCounters, FailoverReport};
 use scrimp_report::problem::{Alerting, Board, Kind};
+use scrimp_report::releases::DepotHandle;
 use scrimp_report::requests::{BackendRequest, ForgetRequest, OpenRequest, RemovalRequest};
 use scrimp_report::{
     CertificateReport, ConfigReport, GenerateCounters, GenerateReport, GossipCounters, HttpsCounters, JoinReport,
@@ -174,6 +175,8 @@ pub struct Sources {
     pub open: Option<mpsc::Sender<OpenRequest>>,
     /// Receives requests to end an alert, if this node is a balancer.
     pub alerts: Option<mpsc::Sender<ForgetRequest>>,
+    /// The releases of the cluster's sites, and the commands that change them, if this node is a balancer.
+    pub depot: Option<DepotHandle>,
 }
 
 /// The server with its bound sockets. It accepts connections after [`Admin::serve`] is called.

@@ -359,6 +359,7 @@ impl Node {
             removals: None,
             open: None,
             alerts: None,
+            depot: None,
         }
     }
 

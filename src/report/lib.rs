@@ -13,6 +13,7 @@ pub mod failover;
 mod internal;
 pub mod log;
 pub mod problem;
+pub mod releases;
 pub mod requests;
 pub mod warning;
 

@@ -170,6 +170,7 @@ fn balancer() -> (Sources, Reports) {
         removals: None,
         open: None,
         alerts: None,
+        depot: None,
     };
     let reports = Reports {
         lifecycle: lifecycle_sender,
