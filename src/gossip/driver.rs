@@ -94,6 +94,7 @@ pub(super) struct Driver {
     pub(super) access: Access,
     pub(super) tunnels: Arc<Tunnels>,
     pub(super) inviter: Arc<Inviter>,
+    pub(super) release_clients: mpsc::Sender<scrimp_tunnel::ReleaseClient>,
 }
 
 /// An event of the main loop.
@@ -153,6 +154,7 @@ impl Driver {
             tunnels: Arc::clone(&self.tunnels),
             documents: documents.subscribe(),
             inviter: self.inviter,
+            release_clients: self.release_clients,
             counters: Arc::clone(&self.outputs.counters),
             received: received_tx,
         };

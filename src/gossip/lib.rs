@@ -63,7 +63,7 @@ use scrimp_report::{GossipCounters, JoinReport, KeyReport, OfferFeedback};
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::watch::Watched as _;
-use scrimp_tunnel::{SpareRequest, Tunnels};
+use scrimp_tunnel::{ReleaseClient, ReleaseStream, SpareRequest, Tunnels};
 #[cfg(feature = "testing")]
 pub use seal::sealing;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
@@ -132,6 +132,7 @@ pub struct Gossip {
     pub removals: watch::Sender<Arc<Removals>>,
     /// For each topic, such as certificates, the digest of each other balancer's index of shared documents.
     pub indexes: watch::Receiver<Arc<BTreeMap<Topic, Indexes>>>,
+    release_clients: parking_lot::Mutex<Option<mpsc::Receiver<ReleaseClient>>>,
     has_keys: bool,
     commands: mpsc::Sender<Command>,
 }
@@ -191,6 +192,9 @@ fn renewal_hint(pass: &Pass) -> String {
 
 /// Capacity of the channel for commands. The gossip thread handles each one within microseconds.
 const COMMANDS_MAX: usize = 64;
+
+/// Maximum number of connections that wait for the depot.
+const RELEASE_CLIENTS_MAX: usize = 256;
 
 /// How many ports the system may choose, for port 0, until one is free for both UDP and TCP.
 const ANY_PORT_ATTEMPTS: u32 = 16;
@@ -263,6 +267,7 @@ impl Bound {
         let secret = identity::RunSecret(rand::random());
         let id = secret.node();
         let (commands, commands_rx) = mpsc::channel(COMMANDS_MAX);
+        let (release_clients, release_clients_rx) = mpsc::channel(RELEASE_CLIENTS_MAX);
         let outputs = driver::Outputs::new(&self.config.cluster, id, Arc::clone(&counters));
 
         let self_issued = || Credentials::self_issued(&self.config.keys, &self.config.name, advertise);
@@ -283,6 +288,7 @@ impl Bound {
             credentials,
             removals,
             indexes: outputs.indexes.subscribe(),
+            release_clients: parking_lot::Mutex::new(Some(release_clients_rx)),
             has_keys: self.config.has_key(),
             commands,
         };
@@ -296,6 +302,7 @@ impl Bound {
             access,
             tunnels: Arc::clone(&gossip.tunnels),
             inviter: Arc::clone(&gossip.inviter),
+            release_clients,
         };
         std::thread::Builder::new()
             .name("gossip".to_owned())
@@ -412,6 +419,33 @@ impl Gossip {
         let roster = self.roster.get();
         let member = roster.members.iter().find(|member| member.id == node).ok_or("the node is not a member")?;
         stream::fetch(member.address, &self.credentials.get(), topic, digest).await
+    }
+
+    /// Connects to the depot of the running balancer with this name, and proves this node's credential.
+    ///
+    /// # Errors
+    /// If there is no such balancer, or it does not accept the connection in time. One without a depot closes it.
+    pub async fn open_releases(&self, balancer: &NodeName) -> std::io::Result<ReleaseStream> {
+        let roster = self.roster.get();
+        let balancers = roster.members.iter().filter(|member| member.role == Some(Role::Balancer));
+        let named = balancers.filter(|member| member.is_running() && member.name.as_ref() == Some(balancer));
+
+        let member = named.max_by_key(|member| member.since);
+        let unknown = || std::io::Error::new(std::io::ErrorKind::NotFound, "no running balancer has that name");
+        self.open_releases_at(member.ok_or_else(unknown)?.address).await
+    }
+
+    /// Like [`Gossip::open_releases`], for the balancer with this address in the roster.
+    ///
+    /// # Errors
+    /// If the balancer does not accept the connection in time.
+    pub async fn open_releases_at(&self, address: SocketAddr) -> std::io::Result<ReleaseStream> {
+        stream::open_releases(address, &self.credentials.get()).await
+    }
+
+    /// Returns the connections that nodes open to this balancer's depot. Only the first call gets them.
+    pub fn take_release_clients(&self) -> Option<mpsc::Receiver<ReleaseClient>> {
+        self.release_clients.lock().take()
     }
 
     /// Waits until all balancers have evaluated the newest offer of this backend, and returns a report of the problems

@@ -20,8 +20,8 @@ use scrimp_model::pass::{Credentials, Origin, Pass};
 use scrimp_model::version::VERSION;
 use scrimp_report::GossipCounters;
 use scrimp_sys::watch::Watched as _;
-use scrimp_tunnel::Tunnels;
 use scrimp_tunnel::tls::{self, Purpose, Refusal};
+use scrimp_tunnel::{ReleaseClient, ReleaseStream, Tunnels};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
@@ -55,6 +55,7 @@ pub(super) struct Server {
     pub(super) tunnels: Arc<Tunnels>,
     pub(super) documents: watch::Receiver<BTreeMap<Topic, Arc<Documents>>>,
     pub(super) inviter: Arc<Inviter>,
+    pub(super) release_clients: mpsc::Sender<ReleaseClient>,
     pub(super) counters: Arc<GossipCounters>,
     pub(super) received: mpsc::Sender<Received>,
 }
@@ -70,6 +71,10 @@ impl Server {
             self.check_pass(&accepted.pass)?;
             self.tunnels.add_spare(accepted);
             return Ok(node);
+        }
+        if accepted.purpose == Purpose::Releases {
+            let sent = self.release_clients.try_send(ReleaseClient::new(accepted));
+            return sent.map(|()| node).map_err(|_| refused("the depot takes no connection now"));
         }
         if accepted.purpose != Purpose::Request {
             return self.tunnels.add_internal_client(accepted).await.map(|()| node);
@@ -163,6 +168,12 @@ pub(super) async fn send_request(
         read_frame(&mut stream, RESPONSE_BYTES_MAX).await
     });
     timeout(EXCHANGE_TIMEOUT, exchange).await.map_err(|_| StreamError::Timeout)?.map_err(StreamError::Closed)
+}
+
+/// Opens a connection to a balancer's depot.
+pub(super) async fn open_releases(to: SocketAddr, credentials: &Credentials) -> io::Result<ReleaseStream> {
+    let open = Box::pin(async { ReleaseStream::connect(TcpStream::connect(to).await?, credentials).await });
+    timeout(CONNECT_TIMEOUT + EXCHANGE_TIMEOUT, open).await?
 }
 
 /// Fetches the document with this `digest`, such as a certificate, from another balancer. Without a digest, fetches

@@ -14,3 +14,4 @@ pub mod digest;
 pub mod rollout;
 pub mod selector;
 pub mod signed;
+pub mod wire;

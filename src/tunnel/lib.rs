@@ -24,6 +24,7 @@
 //! - [`UseListeners`] accept the connections of programs to internal applications, and a [`Broker`] on a balancer
 //!   relays them.
 //! - [`udp`] carries the datagrams of an application through one connection.
+//! - A [`ReleaseStream`] connects a node to a balancer's depot.
 
 mod agent;
 mod aliases;
@@ -33,6 +34,7 @@ mod forgotten;
 mod framed;
 pub mod losses;
 mod relay;
+mod releases;
 mod shared_time;
 mod socket;
 #[cfg(test)]
@@ -53,6 +55,7 @@ pub use self::aliases::AliasListeners;
 pub use self::aliases::gate::ExternalProxy;
 pub use self::broker::Broker;
 pub use self::framed::balancer::Framing;
+pub use self::releases::{ReleaseClient, ReleaseStream};
 pub use self::socket::{Connection, InUse, READ_AHEAD_BYTES, Socket, reset_if_delivered};
 pub use self::tunnels::{Frames, Tunnels};
 pub use self::uses::{InternalClient, UseListeners};

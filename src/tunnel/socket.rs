@@ -26,7 +26,7 @@ pub(crate) const KEEPALIVE: TcpKeepalive =
 
 /// Time without an acknowledgement after which a peer counts as dead. It equals the time after which [`KEEPALIVE`]
 /// gives up.
-const SILENCE_MAX: Duration = Duration::from_secs(55);
+pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(55);
 
 /// Interval of the checks whether a peer has been silent for [`SILENCE_MAX`].
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_secs(10);

@@ -48,6 +48,8 @@ pub enum Purpose {
     Use = 2,
     /// The node subscribes to the availability of the internal applications that it uses.
     Watch = 3,
+    /// The node talks to the balancer's depot about releases.
+    Releases = 4,
 }
 
 /// A TLS connection that a balancer has accepted from a node, after checking the node's credential.

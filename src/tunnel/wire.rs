@@ -41,7 +41,7 @@ impl Message for Hello {
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (byte, pass) = bytes.split_first()?;
-        let purpose = [Purpose::Spare, Purpose::Request, Purpose::Use, Purpose::Watch]
+        let purpose = [Purpose::Spare, Purpose::Request, Purpose::Use, Purpose::Watch, Purpose::Releases]
             .into_iter()
             .find(|purpose| *purpose as u8 == *byte)?;
         Some(Self { purpose, pass: Pass::decode_first(pass)? })
