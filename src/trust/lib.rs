@@ -9,7 +9,7 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use scrimp_model::failure::Failure;
+use scrimp_model::Failure;
 use scrimp_release::digest::Digest;
 use scrimp_release::signed::{Chain, ChainError, StoredChain};
 use scrimp_sys::permissions::{Untrusted, changeable_part};
