@@ -18,6 +18,7 @@ mod page;
 pub mod problems;
 mod readiness;
 mod recorder;
+mod releases;
 mod removals;
 mod request_totals;
 mod routes;

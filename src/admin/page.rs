@@ -20,7 +20,7 @@ const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path, content type and content of each file.
-static FILES: [(&str, &str, &str); 10] = [
+static FILES: [(&str, &str, &str); 11] = [
     ("/", HTML, include_str!("page/index.html")),
     ("/page/style.css", CSS, include_str!("page/style.css")),
     ("/page/format.js", SCRIPT, include_str!("page/format.js")),
@@ -28,6 +28,7 @@ static FILES: [(&str, &str, &str); 10] = [
     ("/page/cluster.js", SCRIPT, include_str!("page/cluster.js")),
     ("/page/chart.js", SCRIPT, include_str!("page/chart.js")),
     ("/page/sections.js", SCRIPT, include_str!("page/sections.js")),
+    ("/page/releases.js", SCRIPT, include_str!("page/releases.js")),
     ("/page/main.js", SCRIPT, include_str!("page/main.js")),
     ("/page/vendor/uPlot.min.css", CSS, include_str!("page/vendor/uPlot.min.css")),
     ("/page/vendor/uPlot.iife.min.js", SCRIPT, include_str!("page/vendor/uPlot.iife.min.js")),

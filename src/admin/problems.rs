@@ -5,6 +5,7 @@
 //! [`scrimp_report::problem`].
 
 mod databases;
+pub(crate) mod depot;
 mod descriptors;
 mod paths;
 pub(crate) mod releases;
@@ -80,6 +81,7 @@ pub async fn follow(mut sources: Sources) {
             () = changed(sources.generate.as_mut()) => {}
             () = changed(sources.lists.as_mut()) => {}
             () = changed(sources.local_apps.as_mut()) => {}
+            () = changed(sources.depot.as_mut().map(|depot| &mut depot.report)) => {}
             () = sleep_until(due) => {}
             () = sleep(UPDATE_INTERVAL_MAX) => {}
         }
@@ -179,6 +181,9 @@ fn update(sources: &Sources, now: SystemTime) {
     }
     if let Some(pools) = &pools {
         reported_nodes.extend(workers::set(board, &roster, &pools.workers, &awaited, Instant::now()));
+    }
+    if let Some(handle) = &sources.depot {
+        depot::set(board, &handle.report.get());
     }
     vanished::set(board, sources.node.role, &roster, &reported_nodes);
     board.set(DUPLICATE_NAME, duplicate_names(&roster));

@@ -29,9 +29,9 @@ use super::history::Range;
 use super::metrics::{self, Format};
 use super::request_totals::RequestTotals;
 use super::view::{DoneView, ErrorView, ErrorsView, RevisionView, RoutingView};
-use super::{Lifecycle, Sources, alerts, explain, invitations, open, page, removals, show};
+use super::{Lifecycle, Sources, alerts, explain, invitations, open, page, releases, removals, show};
 
-/// Maximum size of a request body. No request needs a body so far.
+/// Maximum size of a request body. Only `/v1/publish` needs a body, and the depot limits that one.
 const BODY_BYTES_MAX: usize = 4 * 1024;
 
 /// Timeout for a reload. It can include a check of a large nginx configuration.
@@ -45,15 +45,15 @@ const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The list of all paths, for the error about an unknown path or method.
 const PATHS: &str = "GET /, /healthz, /readyz, /metrics, /v1/status, /v1/members, /v1/apps, /v1/overview, /v1/events, \
-                     /v1/errors, /v1/explain, /v1/routing, /v1/revision, /v1/invitations; POST /v1/reload, /v1/drain, \
-                     /v1/undrain, /v1/restart, /v1/deploy, /v1/invite, /v1/invitations/revoke, /v1/revoke, /v1/admit, \
-                     /v1/open, /v1/alerts/forget";
+                     /v1/errors, /v1/explain, /v1/routing, /v1/revision, /v1/invitations, /v1/releases; POST /v1/reload, \
+                     /v1/drain, /v1/undrain, /v1/restart, /v1/deploy, /v1/publish, /v1/rollback, /v1/invite, \
+                     /v1/invitations/revoke, /v1/revoke, /v1/admit, /v1/open, /v1/alerts/forget";
 
 /// The query parameters of all `POST` paths. A request with any other parameter is rejected: it may come from a newer
 /// client, and ignoring the parameter would run the command without one of its options.
-const PARAMETERS: [&str; 18] = [
-    "apps", "deadline", "domain", "except", "for", "force", "id", "lb", "name", "offer", "only", "program", "renew",
-    "reusable", "site", "step", "use", "watch",
+const PARAMETERS: [&str; 19] = [
+    "apps", "deadline", "domain", "except", "for", "force", "id", "lb", "name", "number", "offer", "only", "program",
+    "renew", "reusable", "site", "step", "use", "watch",
 ];
 
 /// The response header with the node's version of scrimp.
@@ -152,6 +152,7 @@ pub(super) fn router(shared: Shared) -> Router {
         .route("/v1/explain", get(explain))
         .route("/v1/routing", get(routing))
         .route("/v1/revision", get(revision))
+        .route("/v1/releases", get(releases::list))
         .route("/v1/invitations", get(invitations::list));
 
     let commands = Router::new()
@@ -160,6 +161,8 @@ pub(super) fn router(shared: Shared) -> Router {
         .route("/v1/undrain", change(BackendAction::Undrain))
         .route("/v1/restart", change(BackendAction::Restart))
         .route("/v1/deploy", post(deploy))
+        .route("/v1/publish", post(releases::publish))
+        .route("/v1/rollback", post(releases::rollback))
         .route("/v1/invite", post(invitations::create))
         .route("/v1/invitations/revoke", post(invitations::revoke))
         .route("/v1/revoke", post(removals::remove))

@@ -43,6 +43,11 @@ const GRACE: Duration = Duration::from_secs(1);
 /// Delay after a failed accept, for example when no file descriptor is available.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// An extension of each request. While its lock is held, the connection does not time out, so a handler takes it for a
+/// response that streams.
+#[derive(Debug, Clone)]
+pub(super) struct Busy(pub(super) Arc<tokio::sync::Mutex<()>>);
+
 pub(super) async fn run(admin: Admin, sources: Sources, shutdown: CancellationToken) {
     let totals = Arc::new(Mutex::new(RequestTotals::default()));
     let allowed_hosts = AllowedHosts::new(&sources.node.name, admin.hosts);
@@ -151,10 +156,11 @@ async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Unpin, router: R
     // This lock is held while a request is being handled, which postpones the connection's timeout.
     let busy = Arc::new(tokio::sync::Mutex::new(()));
     let router = TowerToHyperService::new(router);
-    let service = service_fn(|request: Request<Incoming>| {
+    let service = service_fn(|mut request: Request<Incoming>| {
         // `CONNECTION_TIMEOUT` waits for a request in progress, but not for one with a body, because the client may
         // never finish sending that.
         let is_complete = request.body().is_end_stream();
+        request.extensions_mut().insert(Busy(Arc::clone(&busy)));
         let response = router.call(request);
         let busy = Arc::clone(&busy);
         async move {

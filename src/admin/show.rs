@@ -32,7 +32,7 @@ use super::view::{
     MembersView, MemoryView, NodeView, OverviewView, PathCountsView, ReadinessView, RefusedView, RouteView,
     SettingsView, StatusView, WorkerNodeView, WorkerView,
 };
-use super::{Lifecycle, Sources, outliers, problems, readiness};
+use super::{Lifecycle, Sources, outliers, problems, readiness, releases};
 
 /// The reason shown for an application on another machine that is not ready.
 const FAILS_CHECK: &str = "its application fails its health check: `scrimp status` on its machine says why";
@@ -67,6 +67,7 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
     let summary = problems::summary(sources, now);
     let drained = pools.iter().flat_map(|pools| routes(pools, Pool::is_in_maintenance));
     let mixtures = pools.iter().flat_map(|pools| problems::releases::mixtures(&roster, pools));
+    let depot = sources.depot.as_ref().map_or_default(|depot| depot.report.get());
     let awaited =
         pools.as_ref().map_or_default(|pools| AwaitedNodes::new(&sources.node, &roster, pools, now, Instant::now()));
 
@@ -99,6 +100,8 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
         awaited_nodes: awaited.names(),
         unhealthy: pools.as_deref().map_or_default(unhealthy_backends),
         mixed_releases: mixtures.map(|mixture| mixture.to_string()).collect(),
+        rollouts: releases::show::rollouts(&depot),
+        stopped_sites: releases::show::stopped_sites(&depot),
         last_resort_routes: pools.as_ref().map_or_else(Vec::new, |pools| routes(pools, |pool| pool.is_last_resort)),
         all_backends_fail: pools.as_ref().is_some_and(|pools| pools.all_backends_fail()),
         local_apps: sources.local_apps.as_ref().map(|apps| apps.get().iter().map(local_app).collect()),
@@ -152,6 +155,7 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         rejected: sources.proxy_counters.as_ref().map_or_default(|counters| counters.rejected_requests.list()),
         apps,
         workers,
+        sites: sources.depot.as_ref().map_or_default(|depot| releases::show::releases(&depot.report.get()).sites),
         members: members(sources).members,
         machines: machine_count(&roster),
         history,

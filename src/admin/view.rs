@@ -3,6 +3,7 @@
 //!
 //! States are plain strings, so that an older client can show the response of a newer node.
 
+mod releases;
 mod settings;
 
 use scrimp_model::app::Clients;
@@ -18,6 +19,7 @@ use scrimp_report::{
 use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
 
+pub use self::releases::{ReleaseView, ReleasesView, ResultView, SiteMachineView, SiteView, UpdateView};
 pub use self::settings::SettingsView;
 
 /// The response to `GET /v1/status`.
@@ -79,6 +81,13 @@ pub struct StatusView {
     /// JSON if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mixed_releases: Vec<String>,
+    /// One line for each running rollout. Left out of the JSON if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rollouts: Vec<String>,
+    /// One line for each machine on which a site waits for the next deploy, as after `scrimp delete`. Left out of the
+    /// JSON if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stopped_sites: Vec<String>,
     /// Routes whose backends are all suspected or down. Requests still go to them as a last resort.
     pub last_resort_routes: Vec<RouteView>,
     /// Whether this is a balancer that knows backends, and each of them is gone or fails its health check.
@@ -484,6 +493,9 @@ pub struct OverviewView {
     pub apps: Vec<AppView>,
     /// See [`AppsView::workers`].
     pub workers: Vec<WorkerView>,
+    /// See [`ReleasesView::sites`]. Left out of the JSON if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sites: Vec<SiteView>,
     /// The members of the cluster, as in `/v1/members`.
     pub members: Vec<MemberView>,
     /// The number of machines with active members. A balancer and a backend on the same machine count once.

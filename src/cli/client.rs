@@ -11,6 +11,7 @@ use scrimp_admin::view::{AppsView, DoneView, ErrorView, MembersView, RoutingView
 use scrimp_admin::{AdminAddr, VERSION_HEADER};
 use scrimp_model::name::Release;
 use scrimp_model::version::VERSION;
+use scrimp_sys::channel_body::ChannelBody;
 use scrimp_sys::http_client;
 use serde::de::DeserializeOwned;
 use tokio::net::{TcpStream, UnixStream};
@@ -34,6 +35,34 @@ const REASON_CHARS_MAX: usize = 200;
 pub struct Client {
     address: AdminAddr,
     token: Option<String>,
+}
+
+/// A response with one JSON document in each line, which may still be arriving.
+#[derive(Debug)]
+pub(crate) struct Lines<'a> {
+    client: &'a Client,
+    body: http_client::Body,
+    unread: Vec<u8>,
+}
+
+impl Lines<'_> {
+    /// Returns the next line. The end of the response is an error, because the caller knows its last line.
+    pub(crate) async fn next<T: DeserializeOwned>(&mut self) -> Result<T, ClientError> {
+        let address = &self.client.address;
+        loop {
+            if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
+                let parsed = serde_json::from_slice(self.unread.drain(..=end).as_slice());
+                return parsed.map_err(|error| ClientError::InvalidResponse(address.clone(), error.to_string()));
+            }
+            if self.unread.len() > BODY_BYTES_MAX {
+                return Err(ClientError::InvalidResponse(address.clone(), "a line is too long".to_owned()));
+            }
+
+            let chunk = self.client.within(POST_TIMEOUT, self.body.chunk()).await?;
+            let chunk = chunk.map_err(|error| self.client.failed(error))?;
+            self.unread.extend(chunk.ok_or_else(|| self.client.failed("the response ends early"))?);
+        }
+    }
 }
 
 /// Why a request to the admin API failed. The message is for the user of the command.
@@ -69,6 +98,10 @@ pub enum ClientError {
     #[error("{0} responds, but not like scrimp ({1}): use --admin with scrimp's admin address")]
     InvalidResponse(AdminAddr, String),
 }
+
+/// The content of a response that must be an error.
+#[derive(serde::Deserialize)]
+enum Never {}
 
 impl Client {
     /// Returns a client for `address`. `POST` requests carry `token` as a bearer token.
@@ -169,6 +202,22 @@ impl Client {
         self.read(&response).map(|done: DoneView| done.message)
     }
 
+    /// Sends a `POST` request whose body and response both stream. The node must send a line each minute.
+    pub(crate) async fn post_for_lines(&self, path: &str, body: ChannelBody) -> Result<Lines<'_>, ClientError> {
+        let stream = self.connect().await?;
+        let request = self.request(Method::POST, path).map_err(|error| self.failed(error))?.map(|_| body);
+        let response = self.within(POST_TIMEOUT, http_client::send_with_body(stream, request)).await?;
+
+        let (head, body) = response.map_err(|error| self.failed(error))?.into_parts();
+        if head.status.is_success() {
+            return Ok(Lines { client: self, body, unread: Vec::new() });
+        }
+
+        let body =
+            self.within(REQUEST_TIMEOUT, body.read(BODY_BYTES_MAX)).await?.map_err(|error| self.failed(error))?;
+        self.read::<Never>(&Response::from_parts(head, body)).map(|never| match never {})
+    }
+
     /// Parses a JSON response, and turns an error status into a [`ClientError`].
     fn read<T: DeserializeOwned>(&self, response: &Response<Bytes>) -> Result<T, ClientError> {
         let status = response.status();
@@ -197,18 +246,24 @@ impl Client {
     }
 
     async fn send(&self, method: Method, path: &str, limit: Duration) -> Result<Response<Bytes>, ClientError> {
-        let exchange = self.exchange(method, path);
-        timeout(limit, exchange).await.unwrap_or_else(|_| Err(ClientError::Timeout(self.address.clone(), limit)))
+        self.within(limit, self.exchange(method, path)).await?
+    }
+
+    async fn within<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Result<T, ClientError> {
+        timeout(limit, work).await.map_err(|_| ClientError::Timeout(self.address.clone(), limit))
+    }
+
+    fn failed(&self, error: impl fmt::Display) -> ClientError {
+        ClientError::Connection(self.address.clone(), error.to_string())
     }
 
     async fn exchange(&self, method: Method, path: &str) -> Result<Response<Bytes>, ClientError> {
         let stream = self.connect().await?;
-        let failed = |error: &dyn fmt::Display| ClientError::Connection(self.address.clone(), error.to_string());
-        let request = self.request(method, path).map_err(|error| failed(&error))?;
-        let response = http_client::send(stream, request).await.map_err(|error| failed(&error))?;
+        let request = self.request(method, path).map_err(|error| self.failed(error))?;
+        let response = http_client::send(stream, request).await.map_err(|error| self.failed(error))?;
 
         let (head, body) = response.into_parts();
-        Ok(Response::from_parts(head, body.read(BODY_BYTES_MAX).await.map_err(|error| failed(&error))?))
+        Ok(Response::from_parts(head, body.read(BODY_BYTES_MAX).await.map_err(|error| self.failed(error))?))
     }
 
     fn request(&self, method: Method, path: &str) -> http::Result<Request<Full<Bytes>>> {

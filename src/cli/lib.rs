@@ -1,7 +1,8 @@
 //! The subcommands of `scrimp` that do not run a node, such as `scrimp check` and `scrimp status`.
 //!
 //! Most commands have a module of their name. `ask` holds `status`, `members`, `apps`, `reload`, `revoke` and
-//! `healthcheck`. `site` holds `deploy`, `add` and `delete`. `setup` has the steps that `init` and `join` share.
+//! `healthcheck`. `site` holds `deploy`, `add` and `delete`, and `releases` also `publish` and `rollback`. `setup` has
+//! the steps that `init` and `join` share.
 //! [`client`] calls the admin API, and [`table`] formats its responses. The flags are defined in `scrimp_config::args`.
 
 mod alert;
@@ -17,6 +18,7 @@ mod invite;
 mod join;
 mod keygen;
 mod password;
+mod releases;
 mod render;
 mod run;
 mod seeds;
@@ -94,6 +96,9 @@ pub async fn run(command: Command) -> Result<(), ExitReason> {
         Command::Add(args) => site::add(&args).await,
         Command::Deploy(args) => site::deploy(&args).await,
         Command::Delete(args) => site::delete(&args).await,
+        Command::Publish => releases::publish().await,
+        Command::Releases(args) => releases::list(&args).await,
+        Command::Rollback(args) => releases::rollback(&args).await,
         Command::Run(args) => run::run(&args).await,
         Command::Healthcheck(args) => ask::healthcheck(&args).await,
         Command::Render(args) => render::run(&args).await,

@@ -6,6 +6,7 @@
 
 mod failover;
 mod overview;
+mod releases;
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -15,6 +16,7 @@ use std::time::SystemTime;
 use comfy_table::CellAlignment;
 use comfy_table::presets::NOTHING;
 pub use overview::{Choice, event, explain, period, top};
+pub use releases::releases;
 use scrimp_admin::view::{
     AppView, AppsView, BackendView, BalancerView, CacheView, ErrorsView, KeyView, MemberView, MembersView, StatusView,
     WorkerView,
@@ -120,6 +122,8 @@ fn add_serving_facts(facts: &mut Facts, view: &StatusView, now: SystemTime) {
     }
 
     facts.add_list("releases", view.mixed_releases.iter().cloned());
+    facts.add_list("rollouts", view.rollouts.iter().cloned());
+    facts.add_list("stopped", view.stopped_sites.iter().cloned());
     if let Some(paths) = view.traffic.filter(|paths| paths.tunnel + paths.direct > 0) {
         facts.add("traffic", &format!("{} by tunnel, {} direct", paths.tunnel, paths.direct));
     }
@@ -713,7 +717,7 @@ fn span(seconds: u64) -> String {
 
 /// Replaces characters that control a terminal or change the direction of text by `?`: control characters other than
 /// line ends, and Unicode's direction marks.
-fn clean(text: &str) -> String {
+pub(crate) fn clean(text: &str) -> String {
     let is_unsafe = |c: char| c != '\n' && scrimp_report::log::controls_terminal(c);
     text.chars().map(|c| if is_unsafe(c) { '?' } else { c }).collect()
 }

@@ -57,6 +57,7 @@ pub struct Cli {
 const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["demo", "init", "invite", "join", "translate"]),
     ("Look at the cluster", &["status", "apps", "members", "ui", "top", "explain", "errors", "events"]),
+    ("Manage the releases of the cluster", &["releases", "rollback", "publish"]),
     ("Deploy and configure", &["deploy", "run", "add", "delete", "restart", "drain", "undrain", "check", "reload"]),
     ("Manage access", &["revoke", "admit", "open", "keygen", "password"]),
     ("Run a node in the foreground", &["lb", "backend"]),
@@ -74,7 +75,6 @@ pub fn tip_for(command: &str) -> Option<&'static str> {
         }
         "remove" => "`scrimp revoke NAME` removes a machine, and `scrimp delete NAME` a site",
         "logs" | "log" => "run `journalctl -t PROGRAM` on its machine. For all machines, see guides/deploy.md",
-        "rollback" => "deploy the old release again, with `scrimp deploy NAME DIR`",
         "exec" | "shell" | "console" => "run `scrimp run PROGRAM -- COMMAND`",
         "stop" => "`scrimp drain APP` takes an application out of service, and `scrimp delete NAME` stops a site",
         "ps" | "ls" | "list" => "`scrimp apps` on a balancer lists the applications and workers of all machines",
@@ -322,6 +322,36 @@ A migration is never undone. If nothing has changed, COMMAND does not run.
 
 Exit status: 0 if the site runs or is unchanged, 1 if a step has failed, 78 for bad input.")]
     Deploy(Deploy),
+    /// List the kept releases of each site, and which machines run them
+    #[command(after_help = "\
+Run it on any balancer. It also shows a running rollout, and each machine that does not serve the
+current release, with the reason. It names the variables that a release has changed, never a value.
+
+Exit status: 1 if SITE has no release.")]
+    Releases(Releases),
+    /// Return a site to an earlier release, with its variables, on all machines
+    #[command(after_help = "\
+Examples:
+  scrimp rollback shop        to the release that the current one has replaced
+  scrimp rollback shop 12     to a release that `scrimp releases shop` lists
+
+Run it on any balancer. It runs no migration, and undoes none. A machine that is down follows when
+it returns. The balancer does the work, so Ctrl-C stops nothing.
+
+Exit status: 0 if each running machine serves the release or is listed with its reason, and at least
+one serves it. Otherwise 1.")]
+    Rollback(Rollback),
+    /// Take a signed release from the deploy script, which runs this command through SSH
+    #[command(after_help = "\
+It has no arguments, and reads everything from standard input. Run it on a balancer, as root or as
+a member of the group scrimp. Both can read the cluster key, so limit the SSH key of CI to this
+command, in authorized_keys:
+  restrict,command=\"scrimp publish\" ssh-ed25519 AAAA...
+
+Once the upload is complete, Ctrl-C and a lost connection stop nothing.
+
+Exit status: as for `scrimp rollback`.")]
+    Publish,
     /// Run a command with the user, the directory and the variables of a program
     #[command(after_help = "\
 Examples:
@@ -621,6 +651,31 @@ pub struct Run {
     /// The command to run
     #[arg(last = true, required = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
     pub command: Vec<OsString>,
+}
+
+/// Arguments of `releases`.
+#[derive(Debug, Clone, Args)]
+pub struct Releases {
+    /// Only this site
+    #[arg(value_name = "SITE", value_hint = ValueHint::Other)]
+    pub site: Option<SiteName>,
+    /// The arguments of all commands that show something.
+    #[command(flatten)]
+    pub show: Show,
+}
+
+/// Arguments of `rollback`.
+#[derive(Debug, Clone, Args)]
+pub struct Rollback {
+    /// The name of the site
+    #[arg(value_name = "SITE", value_hint = ValueHint::Other)]
+    pub site: SiteName,
+    /// The number of a kept release [default: the previous one]
+    #[arg(value_name = "NUMBER", value_hint = ValueHint::Other)]
+    pub number: Option<u64>,
+    /// How to reach the running node.
+    #[command(flatten)]
+    pub client: Client,
 }
 
 /// Arguments of `delete`.

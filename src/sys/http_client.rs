@@ -7,6 +7,7 @@
 
 pub mod aws;
 
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -313,6 +314,18 @@ fn redirect_target(from: &Url, location: &str) -> Result<Url, ExchangeError> {
 pub async fn send<S>(stream: S, request: Request<Full<Bytes>>) -> Result<Response<Body>, ExchangeError>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+{
+    send_with_body(stream, request).await
+}
+
+/// Like [`send`], for a body that may stream. The response can arrive before its end.
+///
+/// # Errors
+/// As for [`send`].
+pub async fn send_with_body<S, B>(stream: S, request: Request<B>) -> Result<Response<Body>, ExchangeError>
+where
+    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    B: hyper::body::Body<Data = Bytes, Error = Infallible> + Send + 'static,
 {
     let (mut sender, connection) = http1::Builder::new()
         .max_buf_size(HEAD_BYTES_MAX)

@@ -1,6 +1,7 @@
 //! Access to the operating system and the network for all other crates: sockets, DNS, HTTP clients, files and users.
 
 pub mod address;
+pub mod channel_body;
 pub mod descriptors;
 pub mod dns;
 pub mod heartbeat;

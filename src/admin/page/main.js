@@ -78,6 +78,7 @@ function render() {
   showApps(cluster);
   update(byId("side"),
     programSection(overview), machineSection(overview, cluster), failoverSection(cluster), certificateSection(cluster));
+  update(byId("releases"), releaseSection(overview, cluster.now));
   update(byId("workers"), workerSection(cluster));
   update(byId("events"), eventSection(overview, cluster));
 }

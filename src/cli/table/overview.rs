@@ -223,6 +223,7 @@ mod tests {
             slow: Vec::new(),
             rejected: Vec::new(),
             workers: Vec::new(),
+            sites: Vec::new(),
             problems: vec![ProblemView {
                 kind: "silent".into(),
                 subject: "web-3".into(),

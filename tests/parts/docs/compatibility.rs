@@ -5,7 +5,8 @@ use std::fs;
 use std::process::Command;
 
 use scrimp_admin::view::{
-    AppsView, DoneView, ErrorView, ErrorsView, ExplainView, MembersView, RevisionView, SettingsView, StatusView,
+    AppsView, DoneView, ErrorView, ErrorsView, ExplainView, MembersView, ReleasesView, RevisionView, SettingsView,
+    StatusView, UpdateView,
 };
 use scrimp_config::container_app;
 use scrimp_generate::Model;
@@ -280,6 +281,9 @@ fn format_of_the_admin_api_with_optional_fields() {
     check_json::<MembersView>("members-optional.json");
     check_json::<AppsView>("apps-optional.json");
     check_json::<ErrorsView>("errors-rejected.json");
+    check_json::<StatusView>("status-releases.json");
+    check_json::<ReleasesView>("releases.json");
+    check_json::<Vec<UpdateView>>("release-updates.json");
 }
 
 /// Returns the `settings` that `/v1/apps` has for the applications of [`SETTINGS_SAMPLE`], merged into one object.
