@@ -76,6 +76,7 @@ mod https {
 
 mod monitoring;
 mod program_site;
+mod releases;
 
 /// Attacks that try to open a service or to steal a secret.
 mod security {

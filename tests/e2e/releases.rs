@@ -1,0 +1,5 @@
+//! Releases that belong to the cluster, from the deploy script to the visitor.
+
+mod basics;
+mod laptop;
+mod world;
