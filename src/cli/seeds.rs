@@ -106,7 +106,7 @@ async fn prune(url: &SeedUrl, cluster: &scrimp_model::name::ClusterName, now: Sy
         }
     }
 
-    for collection in [Collection::Certificates, Collection::Removals, Collection::Routes] {
+    for collection in [Collection::Certificates, Collection::Removals, Collection::Routes, Collection::Releases] {
         let name = collection.directory();
         match store.prune_collection(collection).await {
             Ok(removed) => text.extend(removed.iter().map(|node| format!("{url}: removed {name}/{node}.json\n"))),

@@ -16,7 +16,9 @@ use scrimp_model::backoff::Backoff;
 use scrimp_model::document::{DocumentDigest, digest_of};
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_report::problem::{Kind, Problem};
-use scrimp_seed::{COLLECTED_OBJECTS_MAX, Collection, CollectionListing, SeedStore, SeedUrl, UNREADABLE_PREFIX};
+use scrimp_seed::{
+    COLLECTED_BYTES_MAX, COLLECTED_OBJECTS_MAX, Collection, CollectionListing, SeedStore, SeedUrl, UNREADABLE_PREFIX,
+};
 use scrimp_sys::state_file::{StateDirectory, StateFile, Stored};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
@@ -61,6 +63,14 @@ pub trait Document: Send + Sync + 'static {
     /// # Errors
     /// If the object is unreadable, with a reason like "it is damaged".
     fn merge(&mut self, object: &[u8]) -> Result<(), String>;
+
+    /// Waits until the objects of a read are part of the document, if another task merges them.
+    ///
+    /// # Errors
+    /// If that has failed. The read then counts as failed, so nothing is overwritten.
+    fn finish_merge(&mut self) -> impl Future<Output = Result<(), Failure>> + Send {
+        std::future::ready(Ok(()))
+    }
 
     /// Encodes the document. Equal contents give equal bytes. Returns `None` if nothing needs to be written.
     fn encode(&self) -> Option<Vec<u8>>;
@@ -150,6 +160,11 @@ impl Store {
 
     async fn write(&self, object: Vec<u8>) -> Result<(), Failure> {
         match self {
+            // No balancer could read such an object, and it would replace one that is readable.
+            Self::Collection { .. } if object.len() > COLLECTED_BYTES_MAX => Err(Failure::new(
+                format!("the object would have more than {} MiB", COLLECTED_BYTES_MAX >> 20),
+                "divide the sites between two clusters",
+            )),
             Self::Collection { url, cluster, collection, node } => {
                 SeedStore::open(url, cluster).write_to(*collection, node, object).await.map_err(|error| error.failure)
             }
@@ -161,9 +176,8 @@ impl Store {
         }
     }
 
-    fn problem(&self, document: &str, error: &Failure) -> Problem {
-        let name = self.name();
-        let problem = Problem::new(&name, error.context(format!("cannot keep {document} in {name}")));
+    fn problem(&self, failure: Failure) -> Problem {
+        let problem = Problem::new(self.name(), failure);
 
         match self {
             // A seed store's error already has a suggested fix, so add none.
@@ -202,6 +216,8 @@ pub struct StoreState<V> {
     /// Why the last sync to the store has failed, so that it may lack the document version in `tried`. `None` if the
     /// sync succeeded, or if the document was empty.
     pub problem: Option<Problem>,
+    /// The text of `problem`, for the result of a command.
+    pub failure: Option<Failure>,
 }
 
 impl<V> StoreState<V> {
@@ -214,6 +230,7 @@ impl<V> StoreState<V> {
             unreadable: Vec::new(),
             tried: None,
             problem: None,
+            failure: None,
         }
     }
 }
@@ -373,6 +390,7 @@ impl<D: Document> Keeper<D> {
             }
         }
 
+        self.document.finish_merge().await?;
         self.states.send_modify(|states| {
             let state = &mut states[self.index];
             state.first_read = FirstRead::Done;
@@ -389,7 +407,9 @@ impl<D: Document> Keeper<D> {
     /// Publishes in the store's state whether syncing the document to the store has succeeded. `version` is the
     /// document's version when the sync began.
     fn report(&self, version: D::Version, result: Result<(), Failure>) {
-        let problem = result.err().map(|error| self.store.problem(D::NAME, &error));
+        let failure =
+            result.err().map(|error| error.context(format!("cannot keep {} in {}", D::NAME, self.store.name())));
+        let problem = failure.clone().map(|failure| self.store.problem(failure));
         if let Some(problem) = &problem {
             debug!("{problem}");
         }
@@ -402,6 +422,7 @@ impl<D: Document> Keeper<D> {
 
             // Failing to store an empty document loses nothing, so it is not a problem.
             state.problem = if version == D::Version::default() { None } else { problem };
+            state.failure = failure.filter(|_| state.problem.is_some());
             state.tried = Some(version);
         });
 

@@ -14,6 +14,7 @@ use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_sys::paths::{Purpose, Resolved, is_refusal};
 use scrimp_sys::state_file::write_atomic;
 
+use super::chunk::{self, CHUNK_BYTES_MAX, CHUNKS_MAX, Chunk, ChunkName};
 use super::{
     Blocking, COLLECTED_BYTES_MAX, Collection, FetchResult, InvalidObject, ListedObject, Listing, OBJECT_BYTES_MAX,
     OBJECTS_MAX, RETRY_FIX, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
@@ -111,6 +112,39 @@ impl FileStore {
         let file = Some(name.clone());
         let write = move |directory: &Resolved| write_atomic(&directory.stable_path().join(name), &bytes, FILE_MODE);
         self.work_in(Operation::Write, self.directory_of(collection), file, write).await
+    }
+
+    /// Lists the chunks whose names begin with `prefix`. Returns `None` if the directory has too many entries.
+    pub(super) async fn list_chunks(&self, prefix: String) -> Result<Option<Vec<Chunk>>, SeedError> {
+        let list = move |directory: &Resolved| list_chunks(directory, &prefix);
+        let (chunks, entries) = self.work_in(Operation::Read, self.chunk_directory(), None, list).await?;
+        Ok((entries <= CHUNKS_MAX).then_some(chunks))
+    }
+
+    pub(super) async fn read_chunk(&self, name: ChunkName) -> Result<Option<Vec<u8>>, SeedError> {
+        let read = move |directory: &Resolved| {
+            let file = directory.below(name.to_string().as_ref())?.open_regular()?;
+            let mut bytes = Vec::with_capacity(CHUNK_BYTES_MAX + 1);
+            file.take(CHUNK_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+            Ok(Some(bytes))
+        };
+        self.work_in(Operation::Read, self.chunk_directory(), Some(name.to_string()), read).await
+    }
+
+    pub(super) async fn write_chunk(&self, name: ChunkName, bytes: Vec<u8>) -> Result<(), SeedError> {
+        let write = move |directory: &Resolved| {
+            write_atomic(&directory.stable_path().join(name.to_string()), &bytes, FILE_MODE)
+        };
+        self.work_in(Operation::Write, self.chunk_directory(), Some(name.to_string()), write).await
+    }
+
+    pub(super) async fn remove_chunk(&self, name: ChunkName) -> Result<(), SeedError> {
+        let remove = move |directory: &Resolved| fs::remove_file(directory.stable_path().join(name.to_string()));
+        self.work_in(Operation::Remove, self.chunk_directory(), Some(name.to_string()), remove).await
+    }
+
+    fn chunk_directory(&self) -> PathBuf {
+        self.directory.with_file_name(chunk::DIRECTORY)
     }
 
     /// Opens `directory` below the store's root, and runs `work` in it on a blocking thread.
@@ -216,6 +250,24 @@ fn list_collection(directory: &Resolved) -> io::Result<Vec<(SystemTime, NodeName
     Ok(files)
 }
 
+/// Returns the chunks whose names begin with `prefix`, and the number of entries that were looked at.
+fn list_chunks(directory: &Resolved, prefix: &str) -> io::Result<(Vec<Chunk>, usize)> {
+    let mut chunks = Vec::new();
+    let mut entries = 0;
+    for entry in fs::read_dir(directory.stable_path())?.take(CHUNKS_MAX + 1) {
+        let entry = entry?;
+        entries += 1;
+
+        let name = entry.file_name().to_str().filter(|name| name.starts_with(prefix)).and_then(ChunkName::parse);
+        if let Some(name) = name
+            && let Some(metadata) = entry.metadata().ok().filter(fs::Metadata::is_file)
+        {
+            chunks.push(Chunk { name, bytes: metadata.len(), stored_at: metadata.modified()? });
+        }
+    }
+    Ok((chunks, entries))
+}
+
 fn read(directory: &Resolved, node: &NodeName) -> io::Result<Vec<u8>> {
     read_up_to(directory, node, OBJECT_BYTES_MAX)
 }
@@ -230,7 +282,7 @@ fn read_up_to(directory: &Resolved, node: &NodeName, bytes_max: usize) -> io::Re
 /// Opens the directory `name` in `parent`. If it is missing and `may_create` is set, creates it.
 ///
 /// All users may read a new directory, because another node that shares the disk may run as another user. The objects
-/// hold no secrets.
+/// hold no secrets in clear text.
 fn enter(parent: &Resolved, name: &OsStr, may_create: bool) -> io::Result<Resolved> {
     match parent.below(name.as_ref()) {
         Err(error) if may_create && is_absent(&error) => {}

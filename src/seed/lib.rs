@@ -12,6 +12,8 @@
 //! Balancers also use the store for data that must survive the loss of all balancers: see [`Collection`]. The newest
 //! eight objects of each collection stay. Balancers and `scrimp seeds --prune` delete the others after a day.
 //!
+//! The files of releases are too large for one object. Balancers encrypt them, and store them as [`Chunk`]s.
+//!
 //! # Layout
 //! - [`SeedUrl`]: the address of a store, as written in the configuration
 //! - [`SeedObject`]: the object that a balancer keeps in a store
@@ -27,9 +29,9 @@
 //!    form to `FORMS`. `parse_fixed` lists the schemes too, for a URL without slashes. Logs show the URL, so reject
 //!    secrets in it.
 //! 2. **Store**, in a new module with `src/seed/file.rs` as its model: write `new`, `list`, `read`, `list_collection`,
-//!    `read_from`, `write_to` and `remove`. A write must be atomic, and a missing object is not an error. Each
-//!    [`SeedError`] needs a [`SeedErrorKind`] and a suggested fix. New dependencies go into `Cargo.toml` and
-//!    `src/seed/Cargo.toml`.
+//!    `read_from`, `write_to`, `remove`, and the four methods that `src/seed/chunk.rs` dispatches. A write must be
+//!    atomic, and a missing object is not an error. Each [`SeedError`] needs a [`SeedErrorKind`] and a suggested fix.
+//!    New dependencies go into `Cargo.toml` and `src/seed/Cargo.toml`.
 //! 3. **Dispatch**, in this file: declare the module, add a variant to `Kind`, and add its arms in [`SeedStore`], which
 //!    applies the timeouts. If the store is read-only, exclude it in [`SeedStore::keeps_objects`], and review
 //!    the uses of `SeedUrl::Fixed` in `src/cli/join/redeem.rs` and `src/replication/removals/wait.rs`.
@@ -44,6 +46,7 @@
 //!    URLs. Add a valid URL to `tests/fuzz/corpus/seed`. That test file and `tests/e2e/cli/bad_input.rs` quote `FORMS`.
 //!    The snapshots in `tests/e2e/cli/snapshots` and `tests/fixtures/config/invalid` quote the texts of step 6.
 
+mod chunk;
 mod file;
 mod fixed;
 mod known_members;
@@ -62,6 +65,7 @@ use scrimp_model::name::{ClusterName, NodeName};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+pub use self::chunk::{CHUNK_BYTES_MAX, Chunk, ChunkName};
 use self::file::FileStore;
 use self::fixed::FixedStore;
 pub use self::known_members::{KnownMember, KnownMembers};
@@ -117,6 +121,8 @@ pub enum Collection {
     Removals,
     /// The routes that a balancer knows, authenticated with the cluster key.
     Routes,
+    /// The records of the sites' releases and the lists of deployers, encrypted with the cluster key.
+    Releases,
 }
 
 impl Collection {
@@ -128,6 +134,7 @@ impl Collection {
             Self::Certificates => "certificates",
             Self::Removals => "removals",
             Self::Routes => "routes",
+            Self::Releases => "releases",
         }
     }
 }

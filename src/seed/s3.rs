@@ -6,6 +6,7 @@ mod errors;
 mod link;
 
 use std::collections::HashMap;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -15,6 +16,7 @@ use scrimp_model::name::{ClusterName, NodeName};
 use tokio::task::JoinSet;
 
 use self::bucket::Bucket;
+use super::chunk::{self, CHUNK_BYTES_MAX, CHUNKS_MAX, Chunk, ChunkName};
 use super::url::S3Url;
 use super::{
     COLLECTED_BYTES_MAX, Collection, Content, Download, FetchResult, InvalidObject, ListedObject, Listing,
@@ -23,6 +25,9 @@ use super::{
 
 /// Maximum number of objects that are fetched at the same time.
 const FETCHES_MAX: usize = 8;
+
+/// Number of keys in a full page of a listing.
+const KEYS_PER_PAGE: usize = 1000;
 
 /// The seed objects of one cluster in an S3 bucket.
 #[derive(Debug)]
@@ -152,13 +157,45 @@ impl S3Store {
         node: &NodeName,
         bytes: Vec<u8>,
     ) -> Result<(), SeedError> {
-        let written = self.bucket().await?.put(self.key(collection, node), bytes).await;
+        let written = self.bucket().await?.put(self.key(collection, node), "application/json", bytes).await;
         self.check_client(written)
     }
 
     pub(super) async fn remove(&self, collection: Collection, node: &NodeName) -> Result<(), SeedError> {
         let removed = self.bucket().await?.remove(self.key(collection, node)).await;
         self.check_client(removed)
+    }
+
+    /// Lists the chunks whose names begin with `prefix`. Returns `None` if there are too many objects.
+    pub(super) async fn list_chunks(&self, prefix: &str) -> Result<Option<Vec<Chunk>>, SeedError> {
+        let directory = self.chunk_key("");
+        let entry = |object: Object| {
+            Some(Chunk {
+                name: ChunkName::parse(object.key?.strip_prefix(&directory)?)?,
+                bytes: object.size?.try_into().ok()?,
+                stored_at: object.last_modified.and_then(|time| time.try_into().ok()).unwrap_or_else(SystemTime::now),
+            })
+        };
+
+        let listed = self.bucket().await?.list(&self.chunk_key(prefix), CHUNKS_MAX / KEYS_PER_PAGE, entry).await;
+        let (chunks, is_whole) = self.check_client(listed)?;
+        Ok(is_whole.then_some(chunks))
+    }
+
+    pub(super) async fn read_chunk(&self, name: ChunkName) -> Result<Option<Vec<u8>>, SeedError> {
+        self.check_client(self.bucket().await?.get(self.chunk_key(name), CHUNK_BYTES_MAX).await)
+    }
+
+    pub(super) async fn write_chunk(&self, name: ChunkName, bytes: Vec<u8>) -> Result<(), SeedError> {
+        self.check_client(self.bucket().await?.put(self.chunk_key(name), "application/octet-stream", bytes).await)
+    }
+
+    pub(super) async fn remove_chunk(&self, name: ChunkName) -> Result<(), SeedError> {
+        self.check_client(self.bucket().await?.remove(self.chunk_key(name)).await)
+    }
+
+    fn chunk_key(&self, name: impl Display) -> String {
+        format!("{}{}/{name}", self.root, chunk::DIRECTORY)
     }
 
     /// Returns the content of the `candidates`, from the cache where `download` allows it. Objects that cannot be

@@ -93,23 +93,34 @@ impl Bucket {
 
     /// Lists the keys below a prefix, most recently written first.
     pub(super) async fn keys(&self, directory: &str) -> Result<Vec<Object>, SeedError> {
+        let (mut keys, _) = self.list(directory, PAGES_MAX, Some).await?;
+        let written = |object: &Object| object.last_modified.map(|time| (time.secs(), time.subsec_nanos()));
+        keys.sort_by_key(|object| Reverse(written(object)));
+        Ok(keys)
+    }
+
+    /// Returns what `entry` makes of each key with a prefix, and whether the listing has ended within `pages_max`.
+    pub(super) async fn list<T>(
+        &self,
+        prefix: &str,
+        pages_max: usize,
+        entry: impl Fn(Object) -> Option<T>,
+    ) -> Result<(Vec<T>, bool), SeedError> {
         let mut keys = Vec::new();
         let mut next = None;
-        for _ in 0..PAGES_MAX {
-            let request = self.client.list_objects_v2().bucket(&self.location.url.bucket).prefix(directory);
+        for _ in 0..pages_max {
+            let request = self.client.list_objects_v2().bucket(&self.location.url.bucket).prefix(prefix);
             let request = request.set_continuation_token(next.take());
             let page = self.run("list", 0, request.send()).await?.map_err(|error| self.explain("list", &error))?;
 
-            keys.extend(page.contents.unwrap_or_default());
+            keys.extend(page.contents.into_iter().flatten().filter_map(&entry));
             next = page.next_continuation_token;
             if next.is_none() {
                 break;
             }
         }
 
-        let written = |object: &Object| object.last_modified.map(|time| (time.secs(), time.subsec_nanos()));
-        keys.sort_by_key(|object| Reverse(written(object)));
-        Ok(keys)
+        Ok((keys, next.is_none()))
     }
 
     /// Reads an object, up to a little more than `bytes_max`. Returns `None` if it does not exist.
@@ -123,17 +134,17 @@ impl Bucket {
 
         let length = response.content_length.and_then(|length| usize::try_from(length).ok());
         let length = length.map_or(bytes_max, |length| length.min(bytes_max));
-        let body = self.run("read", length, read_body(response.body, bytes_max)).await?;
+        let body = self.run("read", length, read_body(response.body, length, bytes_max)).await?;
         body.map(Some).map_err(|error| {
             let problem = format!("closed the connection in the middle of a response: {error}");
             self.location.error(SeedErrorKind::Failing, Failure::new(problem, RETRY_FIX))
         })
     }
 
-    pub(super) async fn put(&self, key: String, bytes: Vec<u8>) -> Result<(), SeedError> {
+    pub(super) async fn put(&self, key: String, content_type: &str, bytes: Vec<u8>) -> Result<(), SeedError> {
         let length = bytes.len();
         let request = self.client.put_object().bucket(&self.location.url.bucket).key(key);
-        let request = request.content_type("application/json").body(ByteStream::from(bytes));
+        let request = request.content_type(content_type).body(ByteStream::from(bytes));
         self.run("write", length, request.send()).await?.map(drop).map_err(|error| self.explain("write", &error))
     }
 
@@ -227,9 +238,9 @@ async fn credentials(
     Ok(SharedCredentialsProvider::new(chain.build().await))
 }
 
-/// Reads `body` to its end, or until more than `bytes_max` bytes have arrived.
-async fn read_body(mut body: ByteStream, bytes_max: usize) -> Result<Vec<u8>, String> {
-    let mut bytes = Vec::new();
+/// Reads `body` to its end, or until more than `bytes_max` bytes have arrived. `length` is the expected size.
+async fn read_body(mut body: ByteStream, length: usize, bytes_max: usize) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::with_capacity(length);
     while let Some(chunk) = body.next().await {
         bytes.extend_from_slice(&chunk.map_err(|error| error.to_string())?);
         if bytes.len() > bytes_max {

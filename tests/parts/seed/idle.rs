@@ -48,7 +48,7 @@ impl Document for Constant {
 /// Starts the tasks with which a balancer keeps its seed object and its documents in the store at `url`.
 fn start_balancer(url: &str, name: &str) -> Running {
     let own = object(name, 1);
-    for collection in [Collection::Certificates, Collection::Removals, Collection::Routes] {
+    for collection in [Collection::Certificates, Collection::Removals, Collection::Routes, Collection::Releases] {
         let node = own.node.clone();
         let store = Store::Collection { url: url.parse().unwrap(), cluster: cluster(), collection, node };
         tokio::spawn(keep(Constant(own.node.clone()), store, &StoreStates::default()));
@@ -87,7 +87,7 @@ async fn three_balancers_make_under_1000_requests_of_each_kind() {
         ["LIST", "GET", "PUT", "DELETE"].map(|kind| (kind, requests.iter().filter(|sent| *sent == kind).count()));
     println!("requests of three balancers and five backends in a day: {counts:?}");
     assert!(counts.iter().all(|(_, count)| (1..1000).contains(count)), "{counts:?}");
-    assert_eq!(stub.keys().len(), 3 * 4, "only the dead balancer's object is removed: {:?}", stub.keys());
+    assert_eq!(stub.keys().len(), 3 * 5, "only the dead balancer's object is removed: {:?}", stub.keys());
 
     // The hourly check must still notice a document that the store has lost.
     stub.state.lock().unwrap().objects.clear();
@@ -95,5 +95,5 @@ async fn three_balancers_make_under_1000_requests_of_each_kind() {
     while Instant::now() < end {
         sleep(TICK).await;
     }
-    assert_eq!(stub.keys().len(), 3 * 4, "{:?}", stub.keys());
+    assert_eq!(stub.keys().len(), 3 * 5, "{:?}", stub.keys());
 }
