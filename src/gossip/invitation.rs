@@ -7,7 +7,10 @@
 //!
 //! The secret of a one-time invitation is random, and only one balancer knows it. The secret of a reusable invitation
 //! is derived from the cluster key, the name with its generation, and the permissions. So each balancer can check it
-//! without any state, and a machine cannot change the terms. This module does no I/O.
+//! without any state, and a machine cannot change the terms.
+//!
+//! A machine also learns its [`Anchor`]. A reusable invitation has it in its text, so that a balancer which is stolen
+//! later cannot choose it. For a one-time invitation, the balancer sends it. This module does no I/O.
 
 pub(crate) mod issuer;
 pub(crate) mod wire;
@@ -43,11 +46,17 @@ const TEXT_BYTES_MAX: usize = 3800;
 
 const CHECKSUM_BYTES: usize = 4;
 
+/// The digest of the list of deployers that a new machine trusts.
+pub type Anchor = [u8; 32];
+
 /// A token for joining a cluster. Its text form is `scrimp1-` followed by base64url, and is a secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
     kind: InvitationKind,
     secret: [u8; 16],
+    /// Only a reusable invitation has one. It follows the secret, without a tag.
+    #[serde(skip)]
+    anchor: Option<Anchor>,
 }
 
 /// The public part of an invitation.
@@ -84,9 +93,18 @@ enum Ticket {
     /// A digest of the secret.
     Once([u8; 16]),
     Reusable(IssuedName, Permissions),
+    /// A reusable invitation of a cluster that has deployers.
+    Anchored(IssuedName, Permissions, Anchor),
 }
 
 impl Ticket {
+    fn reusable(name: &IssuedName, permissions: &Permissions, anchor: Option<Anchor>) -> Self {
+        match anchor {
+            Some(anchor) => Self::Anchored(name.clone(), permissions.clone(), anchor),
+            None => Self::Reusable(name.clone(), permissions.clone()),
+        }
+    }
+
     /// Derives the secret of a reusable invitation.
     fn secret(&self, cluster: &ClusterName, key: &ClusterKey) -> [u8; 16] {
         digest_of(&derive(&key.0, "reusable invitation", &[&encode(&(cluster, self))]))
@@ -103,7 +121,7 @@ impl Invitation {
         secret: [u8; 16],
     ) -> Self {
         let until = until.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        Self { kind: InvitationKind::Once { addresses, role, until, permissions }, secret }
+        Self { kind: InvitationKind::Once { addresses, role, until, permissions }, secret, anchor: None }
     }
 
     /// Creates a reusable invitation. It is valid while the balancers accept `key`, until its name is removed.
@@ -117,8 +135,23 @@ impl Invitation {
         name: IssuedName,
         permissions: Permissions,
     ) -> Result<Self, String> {
-        let secret = Ticket::Reusable(name.clone(), permissions.clone()).secret(&cluster, key);
-        let invitation = Self { kind: InvitationKind::Reusable { cluster, seeds, name, permissions }, secret };
+        Self::reusable_with(None, key, cluster, seeds, name, permissions)
+    }
+
+    /// Like [`Invitation::reusable`], for a cluster that may have deployers. The secret depends on `anchor`.
+    ///
+    /// # Errors
+    /// If the seeds are too long for an invitation.
+    pub fn reusable_with(
+        anchor: Option<Anchor>,
+        key: &ClusterKey,
+        cluster: ClusterName,
+        seeds: Vec<String>,
+        name: IssuedName,
+        permissions: Permissions,
+    ) -> Result<Self, String> {
+        let secret = Ticket::reusable(&name, &permissions, anchor).secret(&cluster, key);
+        let invitation = Self { kind: InvitationKind::Reusable { cluster, seeds, name, permissions }, secret, anchor };
 
         if invitation.to_string().len() > TEXT_BYTES_MAX {
             return Err("the seeds are too long for an invitation: list fewer with --seed".to_owned());
@@ -130,6 +163,22 @@ impl Invitation {
     #[must_use]
     pub fn kind(&self) -> &InvitationKind {
         &self.kind
+    }
+
+    /// Returns the anchor in the text of a reusable invitation.
+    #[must_use]
+    pub fn anchor(&self) -> Option<Anchor> {
+        self.anchor
+    }
+
+    /// Returns the anchor of a machine that has got `welcome` for this invitation. The balancer has a say only if the
+    /// invitation works once.
+    #[must_use]
+    pub fn anchor_after(&self, welcome: &wire::Welcome) -> Option<Anchor> {
+        match self.kind {
+            InvitationKind::Once { .. } => welcome.anchor,
+            InvitationKind::Reusable { .. } => self.anchor,
+        }
     }
 
     /// Returns the permissions that the invitation gives. Returns `None` if it specifies none: an existing backend that
@@ -148,7 +197,7 @@ impl Invitation {
     pub fn id(&self) -> String {
         match self.ticket() {
             Ticket::Once(digest) => digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect(),
-            Ticket::Reusable(name, _) => name.name.to_string(),
+            Ticket::Reusable(name, _) | Ticket::Anchored(name, ..) => name.name.to_string(),
         }
     }
 
@@ -162,7 +211,7 @@ impl Invitation {
     fn ticket(&self) -> Ticket {
         match &self.kind {
             InvitationKind::Once { .. } => Ticket::Once(digest_of(&derive(&self.secret, "invitation id", &[]))),
-            InvitationKind::Reusable { name, permissions, .. } => Ticket::Reusable(name.clone(), permissions.clone()),
+            InvitationKind::Reusable { name, permissions, .. } => Ticket::reusable(name, permissions, self.anchor),
         }
     }
 }
@@ -176,6 +225,7 @@ impl fmt::Debug for Invitation {
 impl fmt::Display for Invitation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut bytes = encode(self);
+        bytes.extend(self.anchor.iter().flatten());
         bytes.extend(checksum(&bytes));
         write!(f, "{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(&bytes))
     }
@@ -213,8 +263,15 @@ impl FromStr for Invitation {
         }
 
         // Content with a valid checksum is intact. If it cannot be decoded, a newer version has written it.
-        decode(content).ok_or(NEWER)
+        decode(content).or_else(|| decode_anchored(content)).ok_or(NEWER)
     }
+}
+
+/// Decodes a reusable invitation that ends with an anchor.
+fn decode_anchored(bytes: &[u8]) -> Option<Invitation> {
+    let (start, anchor) = bytes.split_last_chunk()?;
+    let invitation = Invitation { anchor: Some(*anchor), ..decode(start)? };
+    matches!(invitation.kind, InvitationKind::Reusable { .. }).then_some(invitation)
 }
 
 /// Computes the checksum that detects lost or mistyped characters.

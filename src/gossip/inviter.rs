@@ -18,9 +18,9 @@ use tokio::sync::watch;
 use tracing::info;
 
 use crate::Access;
-use crate::invitation::Invitation;
 use crate::invitation::issuer::{Admitted, Facts, Issuer};
 use crate::invitation::wire::Request;
+use crate::invitation::{Anchor, Invitation};
 
 /// Maximum number of balancers whose addresses a new machine gets.
 const BALANCERS_MAX: usize = 8;
@@ -62,6 +62,11 @@ impl Inviter {
     /// Replaces the seeds and settings that new machines get.
     pub fn set_handout(&self, join_settings: JoinSettings) {
         self.join_settings.send_replace(Arc::new(join_settings));
+    }
+
+    /// Sets the list of deployers that new machines trust.
+    pub fn set_anchor(&self, anchor: Option<Anchor>) {
+        self.issuer.lock().anchor = anchor;
     }
 
     /// Starts to accept backends that join with an invitation. Call it once the balancer has read the list of removed

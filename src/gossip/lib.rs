@@ -48,7 +48,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 pub use invitation::wire::{Applicant, Grant, Refusal, Welcome};
-pub use invitation::{Invitation, InvitationKind};
+pub use invitation::{Anchor, Invitation, InvitationKind};
 pub use inviter::{Inviter, JoinSettings};
 pub use keyring::KEYS_MAX;
 pub use redeem::{JoinFailure, redeem};

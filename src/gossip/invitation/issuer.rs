@@ -20,7 +20,7 @@ use scrimp_report::InvitationReport;
 use scrimp_report::problem::Problem;
 
 use super::wire::{Claim, Grant, Payload, Refusal, Request, SEEDS_MAX, Welcome, encode_response};
-use super::{Invitation, Ticket, encode};
+use super::{Anchor, Invitation, Ticket, encode};
 use crate::KEYS_MAX;
 
 /// Maximum number of unused one-time invitations.
@@ -88,6 +88,8 @@ pub(crate) struct Issuer {
     /// The last refusal of each invitation, the oldest first.
     refused: VecDeque<Refused>,
     reserved: Vec<Reserved>,
+    /// The digest of the newest list of deployers, if the cluster has one.
+    pub(crate) anchor: Option<Anchor>,
 }
 
 /// A one-time invitation that was not used yet.
@@ -180,6 +182,7 @@ impl Issuer {
             ended: VecDeque::new(),
             refused: VecDeque::new(),
             reserved: Vec::new(),
+            anchor: None,
         }
     }
 
@@ -228,7 +231,8 @@ impl Issuer {
             Terms::Reusable(name, permissions) => {
                 check_readable(Some(&permissions), facts.roster).map_err(|refusal| refusal.to_string())?;
                 let name = facts.removals.ok_or(NO_REMOVALS)?.issue(key.id(), &name);
-                return Invitation::reusable(
+                return Invitation::reusable_with(
+                    self.anchor,
                     key,
                     facts.roster.cluster.clone(),
                     facts.seeds.to_vec(),
@@ -330,7 +334,7 @@ impl Issuer {
             }
         };
 
-        let response = responder.respond(&encode_response(Ok(welcome(grant.clone(), facts))))?;
+        let response = responder.respond(&encode_response(Ok(welcome(grant.clone(), self.anchor, facts))))?;
         if is_replay {
             return Some(Outcome { response, admitted: None });
         }
@@ -364,7 +368,7 @@ impl Issuer {
     fn candidates(&self, request: &Request, facts: &Facts<'_>) -> Vec<([u8; 16], Proved)> {
         match &request.ticket {
             Ticket::Once(_) => self.one_time_candidates(request, facts.now),
-            Ticket::Reusable(name, permissions) => {
+            Ticket::Reusable(name, permissions) | Ticket::Anchored(name, permissions, _) => {
                 // The request does not say from which cluster key the reusable invitation is derived, so try each key.
                 let candidate = |key: &ClusterKey| {
                     let proved = Proved {
@@ -597,10 +601,10 @@ fn has_large_permissions(roster: &Roster) -> bool {
     roster.last_runs().flat_map(|member| &member.pass).any(|pass| pass.permissions.is_large())
 }
 
-fn welcome(grant: Grant, facts: &Facts<'_>) -> Welcome {
+fn welcome(grant: Grant, anchor: Option<Anchor>, facts: &Facts<'_>) -> Welcome {
     let seeds = facts.seeds.iter().filter(|seed| seed.len() <= SEED_BYTES_MAX).take(SEEDS_MAX).cloned().collect();
     let time = facts.wall.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    Welcome { cluster: facts.roster.cluster.clone(), grant, seeds, time }
+    Welcome { cluster: facts.roster.cluster.clone(), grant, seeds, time, anchor }
 }
 
 /// Returns whether two names differ at most in case, so that people would confuse them.

@@ -119,6 +119,38 @@ impl Balancer {
 }
 
 #[test]
+fn reusable_invitation_keeps_the_anchor_of_its_text() {
+    let mut lb = Balancer::new();
+    let plain = lb.reusable();
+    lb.issuer.anchor = Some([1; 32]);
+    let anchored: Invitation = lb.reusable().to_string().parse().unwrap();
+
+    lb.issuer.anchor = Some([2; 32]);
+    for (invitation, expected) in [(&plain, None), (&anchored, Some([1; 32]))] {
+        let welcome = lb.ask(invitation, &backend("web")).unwrap().unwrap();
+        assert_eq!(invitation.anchor_after(&welcome), expected);
+    }
+
+    for anchor in [None, Some([2; 32])] {
+        assert_eq!(lb.ask(&Invitation { anchor, ..anchored.clone() }, &backend("web")), None);
+    }
+}
+
+#[test]
+fn one_time_invitation_gets_its_anchor_from_the_balancer() {
+    let mut lb = Balancer::new();
+    for anchor in [None, Some([1; 32])] {
+        lb.issuer.anchor = anchor;
+        let invitation = lb.once();
+        let welcome = lb.ask(&invitation, &backend("web")).unwrap().unwrap();
+        assert_eq!((invitation.anchor(), invitation.anchor_after(&welcome)), (None, anchor));
+    }
+
+    let with_anchor = Invitation { anchor: Some([1; 32]), ..lb.once() };
+    assert!(with_anchor.to_string().parse::<Invitation>().unwrap_err().contains("newer version"));
+}
+
+#[test]
 fn first_valid_request_gets_a_backend_key_and_the_second_learns_who_has_it() {
     let mut lb = Balancer::new();
     let invitation = lb.create(Terms::Backend(HOUR, Some(shop()))).unwrap();
@@ -311,7 +343,7 @@ fn terms_of_a_reusable_invitation_cannot_be_changed() {
         let cluster = lb.roster.cluster.clone();
         let name = IssuedName { name: name(text), key: OLD.id(), generation };
         let kind = InvitationKind::Reusable { cluster, seeds: Vec::new(), name, permissions };
-        assert_eq!(lb.ask(&Invitation { kind, secret }, &backend("web")), None);
+        assert_eq!(lb.ask(&Invitation { kind, secret, anchor: None }, &backend("web")), None);
     }
 }
 
@@ -516,11 +548,28 @@ fn invitations_match_the_vectors() {
     assert_eq!(request.open(once.secret).unwrap().1.claim, wire::Claim::Renewal(Pass::clone(&web.pass)));
     assert!(request.ticket == once.ticket() && request.proves(&web.pass, &[CLUSTER_KEY]));
 
-    let welcome = Welcome { cluster: cluster.clone(), grant: Grant::Backend(web.clone()), seeds: Vec::new(), time: 0 };
+    let welcome = Welcome {
+        cluster: cluster.clone(),
+        grant: Grant::Backend(web.clone()),
+        seeds: Vec::new(),
+        time: 0,
+        anchor: None,
+    };
     assert_eq!(vector_bytes("welcome"), wire::encode_response(Ok(welcome)));
 
     let fleet = Removals::default().issue(CLUSTER_KEY.id(), &name("fleet"));
     let domains = web.pass.permissions.clone();
-    let reusable = Invitation::reusable(&CLUSTER_KEY, cluster, vec![address.to_owned()], fleet, domains).unwrap();
+    let seeds = vec![address.to_owned()];
+    let anchored = Invitation::reusable_with(
+        Some([8; 32]),
+        &CLUSTER_KEY,
+        cluster.clone(),
+        seeds.clone(),
+        fleet.clone(),
+        domains.clone(),
+    );
+    assert_eq!(vector("anchored invitation"), anchored.unwrap().to_string());
+
+    let reusable = Invitation::reusable(&CLUSTER_KEY, cluster, seeds, fleet, domains).unwrap();
     assert_eq!(vector("reusable invitation"), reusable.to_string());
 }

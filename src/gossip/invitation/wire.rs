@@ -22,7 +22,7 @@ use scrimp_model::version::{self, NEWER};
 use scrimp_model::wire;
 use serde::{Deserialize, Serialize};
 
-use super::{Invitation, Ticket, VERSION, decode, encode};
+use super::{Anchor, Invitation, Ticket, VERSION, decode, encode};
 use crate::{KEYS_MAX, noise};
 
 /// Maximum number of seeds in a [`Welcome`].
@@ -143,6 +143,8 @@ pub struct Welcome {
     pub seeds: Vec<String>,
     /// The balancer's time in Unix seconds.
     pub time: u64,
+    /// The anchor that the balancer reports. Use [`Invitation::anchor_after`], which knows whether to trust it.
+    pub anchor: Option<Anchor>,
 }
 
 /// The part of a [`Welcome`] that depends on the role.
@@ -272,12 +274,17 @@ enum EncodedGrant {
     Backend(Vec<u8>, [u8; 32]),
 }
 
-/// The payload of a response on the wire: the fields of a [`Welcome`], or a refusal.
+/// The payload of a response on the wire: the fields of a [`Welcome`], or a refusal. An anchor can follow.
 type EncodedResponse = Result<(ClusterName, EncodedGrant, Vec<String>, u64), Refusal>;
+
+/// The end of the response of a balancer whose cluster has deployers.
+#[derive(Serialize, Deserialize)]
+struct AddedAnchor(#[serde(with = "wire::added")] Option<Anchor>);
 
 /// Encodes the payload of a response.
 pub(crate) fn encode_response(result: Result<Welcome, Refusal>) -> Vec<u8> {
-    let encoded: EncodedResponse = result.map(|Welcome { cluster, grant, seeds, time }| {
+    let anchor = result.as_ref().ok().and_then(|welcome| welcome.anchor);
+    let encoded: EncodedResponse = result.map(|Welcome { cluster, grant, seeds, time, .. }| {
         let grant = match grant {
             Grant::Balancer { name, keys, settings } => {
                 EncodedGrant::Balancer(name, keys.into_iter().map(|key| key.0).collect(), settings)
@@ -286,12 +293,18 @@ pub(crate) fn encode_response(result: Result<Welcome, Refusal>) -> Vec<u8> {
         };
         (cluster, grant, seeds, time)
     });
-    encode(&encoded)
+
+    let mut bytes = encode(&encoded);
+    if anchor.is_some() {
+        bytes.extend(encode(&AddedAnchor(anchor)));
+    }
+    bytes
 }
 
 /// Decodes the payload of a response. Returns `None` if it is malformed or has too many parts.
 pub(crate) fn decode_response(bytes: &[u8]) -> Option<Result<Welcome, Refusal>> {
-    let (cluster, grant, seeds, time) = match wire::decode::<EncodedResponse>(bytes)? {
+    let (response, AddedAnchor(anchor)): (EncodedResponse, _) = wire::decode(bytes)?;
+    let (cluster, grant, seeds, time) = match response {
         Ok(welcome) => welcome,
         Err(refusal) => return Some(Err(refusal)),
     };
@@ -307,5 +320,5 @@ pub(crate) fn decode_response(bytes: &[u8]) -> Option<Result<Welcome, Refusal>> 
         }
     };
 
-    (seeds.len() <= SEEDS_MAX).then_some(Ok(Welcome { cluster, grant, seeds, time }))
+    (seeds.len() <= SEEDS_MAX).then_some(Ok(Welcome { cluster, grant, seeds, time, anchor }))
 }

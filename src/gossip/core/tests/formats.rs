@@ -362,7 +362,7 @@ fn format_of_requests_and_invitations() {
 
     let settings = vec![SharedSetting { key: "lb.hsts".into(), value: SharedValue::Toml("1".into()) }];
     let grant = joining::Grant::Balancer { name: parse("lb-2"), keys: samples::keys(&[1]), settings };
-    let welcome = joining::Welcome { cluster: parse("shop"), grant, seeds: Vec::new(), time: 5 };
+    let welcome = joining::Welcome { cluster: parse("shop"), grant, seeds: Vec::new(), time: 5, anchor: None };
     let response = joining::encode_response(Ok(welcome));
     assert!(check_format("join-welcome-balancer", Growth::Bytes, response, joining::decode_response).is_ok());
     assert!(check_format("join-welcome", Growth::Bytes, vector_bytes("welcome"), joining::decode_response).is_ok());
