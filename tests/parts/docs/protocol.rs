@@ -56,7 +56,7 @@ fn page_has_exactly_the_labels() {
 
 #[test]
 fn each_vector_has_a_test() {
-    let tests = ["gossip/seal/tests.rs", "gossip/invitation/tests.rs", "tunnel/tls/keys.rs"];
+    let tests = ["gossip/seal/tests.rs", "gossip/invitation/tests.rs", "tunnel/tls/keys.rs", "depot/stores/tests.rs"];
     let tests = tests.map(|file| fs::read_to_string(repository("src").join(file)).unwrap()).concat();
     let page = page();
     let vectors = page.lines().filter(|(language, _)| *language == Some("vectors"));
