@@ -28,6 +28,10 @@ Parameters:
     Default: /scrimp/invitation
     AllowedPattern: /\S+
     Description: The name of the parameter with the reusable invitation
+  Deployers:
+    Type: String
+    Default: ""
+    Description: The public SSH keys that may deploy, exactly as in the file for `scrimp invite --deployers`
   Bucket:
     Type: String
     Description: The name of the new bucket, as in the reusable invitation
@@ -218,6 +222,11 @@ Resources:
             provider = "aws"
             address = "${Address}"
             END
+            cat > /run/deployers << 'END'
+            ${Deployers}
+            END
+            # This takes the cluster's deployers from the bucket. In a new cluster, both balancers make the same first list.
+            if grep -q . /run/deployers; then retry scrimp init --deployers /run/deployers; fi
             systemctl enable --now scrimp-lb
             trap - EXIT
             until scrimp healthcheck; do sleep 5; done

@@ -5,13 +5,15 @@ use std::path::Path;
 use anyhow::anyhow;
 use scrimp_config::{Config, ETC, KeyFile, Machine, Purpose, SiteFile, args};
 use scrimp_model::member::Role;
+use scrimp_trust::Trust;
 
 use super::setup::{self, Setup, ports, program, services};
-use super::{ExitReason, print};
+use super::{ExitReason, deployers, print};
 
 pub(super) async fn run(args: &args::Init) -> Result<(), ExitReason> {
     setup::check_writable(Path::new(ETC))?;
 
+    let keys = args.deployers.as_deref().map(deployers::read_keys).transpose()?;
     let flags = args::Common {
         seeds: args.seeds.clone(),
         name: args.name.clone(),
@@ -24,11 +26,23 @@ pub(super) async fn run(args: &args::Init) -> Result<(), ExitReason> {
     let given = setup::load(&flags, new_site, Purpose::Inspect)?;
     let has_key = has_cluster_key(&given)?;
 
+    let chain = match &keys {
+        Some(keys) => deployers::existing_chain(&given, keys).await?,
+        None => None,
+    };
+
     let mut setup = match setup::main_file() {
         Some(file) => keep(&file, site.as_ref(), &given, has_key).await?,
         None => create(args, site.as_ref(), &given, has_key).await?,
     };
     setup.is_first = true;
+
+    if let Some(keys) = keys {
+        let chain = chain.map_or_else(|| deployers::found_here(keys), Ok)?;
+        deployers::install(&Trust::of(chain)).await?;
+    } else if Path::new(scrimp_trust::FILE).exists() {
+        services::start_applier().await?;
+    }
 
     let next = "Next step: run `scrimp invite` here. It prints the invitation with which another machine joins.";
     services::start(&setup, &format!("{}\n{next}", ports::to_open(&setup))).await

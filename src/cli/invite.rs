@@ -13,7 +13,7 @@ use scrimp_model::pass::Removals;
 use scrimp_report::{InvitationReport, log};
 use scrimp_seed::{Collection, SeedStore, StoredRemovals};
 
-use super::{ExitReason, ask, inspect, print};
+use super::{ExitReason, ask, deployers, inspect, print};
 use crate::client::Client;
 
 pub(super) async fn run(args: &args::Invite) -> Result<(), ExitReason> {
@@ -129,6 +129,13 @@ async fn create_offline(
         );
     }
 
+    let anchor = match &args.deployers {
+        Some(file) => Some(deployers::offline_chain(&config, &keys, file).await?.anchor()),
+        // This machine's deployers are those of the cluster whose key it has.
+        None if path.starts_with(scrimp_config::ETC) => deployers::current()?.map(|trust| trust.anchor()),
+        None => None,
+    };
+
     let removals = stored_removals(&seeds, &config.cluster.name, &keys).await;
     log::print_error(format_args!(
         "No balancer was asked: the invitation is made from {}, for the cluster {}. If {name} was removed before, and \
@@ -140,7 +147,9 @@ async fn create_offline(
 
     let cluster = config.cluster.name.clone();
     let name = removals.issue(keys[0].id(), name);
-    Ok(Invitation::reusable(&keys[0], cluster, seeds, name, permissions).map_err(anyhow::Error::msg)?)
+    let invitation =
+        Invitation::reusable_with(anchor.map(|anchor| anchor.0), &keys[0], cluster, seeds, name, permissions);
+    Ok(invitation.map_err(anyhow::Error::msg)?)
 }
 
 /// Reads the list of removed backends from the seed stores that this machine can reach now. A new invitation must state

@@ -14,16 +14,21 @@ use scrimp_gossip::{Applicant, Grant, Invitation, Welcome};
 use scrimp_model::member::Role;
 use scrimp_model::pass::Pass;
 use scrimp_model::tunnel::{LocalAddress, Use};
+use scrimp_release::digest::Digest;
 use scrimp_report::log;
 use scrimp_tunnel::UseListeners;
 
 use super::setup::{self, Setup, ports, program, services};
-use super::{ExitReason, environment, inspect, print, read_seed};
+use super::{ExitReason, deployers, environment, inspect, print, read_seed};
 
 /// Clocks that differ by less than this are considered equal.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(args: &args::Join) -> Result<(), ExitReason> {
+    if let Some(file) = &args.deployers {
+        return deployers::adopt(file).await;
+    }
+
     let invitation = input::read(&args.invitation)?;
     if args.renew {
         return renew::run(args, &invitation).await;
@@ -65,6 +70,13 @@ pub(super) async fn run(args: &args::Join) -> Result<(), ExitReason> {
     }
 
     write(role, site.as_ref(), &welcome)?;
+    if let Some(anchor) = invitation.anchor_after(&welcome) {
+        deployers::follow(Digest(anchor), &welcome).await?;
+    } else if Path::new(scrimp_trust::FILE).exists() {
+        print(&format!("The invitation names no deployers, so those in {} stay.", scrimp_trust::FILE))?;
+        services::start_applier().await?;
+    }
+
     match &welcome.grant {
         Grant::Balancer { settings, .. } => report_missing_settings(&scrimp_config::not_copied(settings))?,
         Grant::Backend(credentials) => print(&describe(&credentials.pass))?,

@@ -11,6 +11,7 @@ mod check;
 pub mod client;
 mod colour;
 pub mod demo;
+mod deployers;
 mod drain;
 mod explain;
 mod init;

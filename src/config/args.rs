@@ -162,6 +162,7 @@ rollback. The demo counts these separately. The balancer must have no problem at
     #[command(after_help = "\
 Examples:
   scrimp init
+  scrimp init --deployers /root/.ssh/authorized_keys            also on a balancer that runs already
   scrimp init --seed 's3://bucket/prefix?region=eu-west-1'      tests the access to the bucket first
   scrimp init --app web:auto,domain=example.com -- ./server     a whole site on one machine
   scrimp init --app site:auto,domain=example.com,files=/srv/site
@@ -441,6 +442,7 @@ Examples:
   scrimp join - --lb                    with an invitation from `scrimp invite --lb`
   scrimp join - --lb --app web:8080     a balancer that also runs an application
   scrimp join --renew                   with an invitation from `scrimp invite --renew NAME`
+  scrimp join --deployers keys.pub      on a machine that has joined without deployers
 
 With -, paste the invitation or pipe it in. Use that wherever a program runs already: each user of a
 machine can read a command line, and could use the invitation first.
@@ -568,6 +570,9 @@ pub struct Init {
     /// Address at which others reach this machine, such as its public IP address behind NAT [default: auto]
     #[arg(long, value_name = "ADDR", value_parser = Suggest(&["auto", "ipv6", "ec2"]), hide_possible_values = true)]
     pub advertise: Option<String>,
+    /// Let the public SSH keys in this file deploy sites to the cluster, as root
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub deployers: Option<PathBuf>,
     /// The first site of this machine.
     #[command(flatten)]
     pub site: SiteOptions,
@@ -904,6 +909,9 @@ pub struct Invite {
     /// Make the reusable invitation without a balancer, for the cluster with this name
     #[arg(long, value_name = "NAME", requires = "reusable", value_hint = ValueHint::Other)]
     pub cluster: Option<String>,
+    /// Make the reusable invitation without a balancer, for the cluster whose deployers are in this file
+    #[arg(long, value_name = "FILE", requires = "reusable", value_hint = ValueHint::FilePath)]
+    pub deployers: Option<PathBuf>,
     /// List this balancer's one-time invitations that can still be used
     #[arg(long, conflicts_with_all = ["valid_for", "revoke", "lb", "rights", "reusable"])]
     pub list: bool,
@@ -920,7 +928,7 @@ impl Invite {
     /// Whether the invitation is to be made offline, without a running balancer.
     #[must_use]
     pub fn is_offline(&self) -> bool {
-        self.key.is_some() || self.cluster.is_some() || !self.seeds.is_empty()
+        self.key.is_some() || self.cluster.is_some() || self.deployers.is_some() || !self.seeds.is_empty()
     }
 }
 
@@ -929,7 +937,11 @@ impl Invite {
 pub struct Join {
     /// The invitation, or - to read it from standard input, which is the default with --renew
     #[arg(value_name = "INVITATION", value_hint = ValueHint::Other)]
-    #[arg(required = false, required_unless_present = "renew", default_value_if("renew", "true", "-"))]
+    #[arg(required = false, required_unless_present_any = ["renew", "deployers"])]
+    #[arg(
+        default_value_if("renew", "true", "-"),
+        default_value_if("deployers", clap::builder::ArgPredicate::IsPresent, "-")
+    )]
     pub invitation: String,
     /// Make this machine a balancer
     #[arg(long)]
@@ -940,6 +952,10 @@ pub struct Join {
     /// Replace only the key of this backend; drain first, unless it only adds permissions
     #[arg(long, conflicts_with_all = ["apps", "uses", "lb", "command", "user", "directory", "environment_file"])]
     pub renew: bool,
+    /// On a machine that has joined already: take releases, if the cluster's deployers are exactly the keys in this file
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    #[arg(conflicts_with_all = ["invitation", "renew", "name", "apps", "uses", "lb", "command", "user", "directory", "environment_file"])]
+    pub deployers: Option<PathBuf>,
     /// With --renew: the backend's configuration file [SCRIMP_CONFIG]
     #[arg(short, long, value_name = "FILE", requires = "renew", conflicts_with_all = ["apps", "uses", "lb"], value_hint = ValueHint::FilePath)]
     pub config: Option<PathBuf>,

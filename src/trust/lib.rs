@@ -123,3 +123,44 @@ impl Trust {
             .map_err(|error| Failure::of(&error).context(format!("cannot write {}", path.display())))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::time::SystemTime;
+
+    use scrimp_release::signed::Deployers;
+
+    use super::*;
+
+    const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEB ada";
+
+    fn chain(nonce: u8) -> Chain {
+        Chain::found(Deployers::parse(KEY).unwrap(), [nonce; 32], SystemTime::UNIX_EPOCH)
+    }
+
+    #[test]
+    fn anchor_accepts_only_its_own_chain() {
+        let mut trust = Trust::of_anchor(chain(1).anchor());
+        assert!(trust.update(&chain(2).stored()).is_err() && trust.chain().is_none());
+        assert_eq!(trust.update(&chain(1).stored()), Ok(true));
+        assert_eq!(trust, Trust::of(chain(1)));
+    }
+
+    #[test]
+    fn file_is_read_back_unless_it_was_changed() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("deployers");
+        assert_eq!(Trust::read(&path), Ok(None));
+
+        for trust in [Trust::of_anchor(chain(1).anchor()), Trust::of(chain(1))] {
+            trust.write(&path).unwrap();
+            assert_eq!(Trust::read(&path), Ok(Some(trust)));
+        }
+
+        for text in [fs::read_to_string(&path).unwrap().replace(" ada", " eve"), KEY.to_owned()] {
+            fs::write(&path, text).unwrap();
+            assert_eq!(Trust::read(&path).unwrap_err().fix(), Some(WRITE_AGAIN));
+        }
+    }
+}

@@ -77,6 +77,9 @@ async fn redeem_reusable(
             "if it runs scrimp 0.10, upgrade it, because it cannot read this many domains. Otherwise {invalid}"
         );
     }
+    if invitation.anchor().is_some() {
+        invalid = format!("if its scrimp has no command `releases` yet, upgrade it. Otherwise {invalid}");
+    }
 
     let mut refusals = 0;
     let mut shown = Vec::new();

@@ -107,7 +107,9 @@ pub(crate) async fn start_applier() -> Result<(), ExitReason> {
         let commands = [format!("rc-update --quiet add {APPLIER}"), format!("rc-service --ifstopped {APPLIER} start")];
         run_all(&commands, &format!("the log of {APPLIER}")).await
     } else {
-        return print(&format!("This machine has no service {APPLIER}. To get releases, run `scrimp applier` as root."));
+        return print(&format!(
+            "This machine has no service {APPLIER}. To get releases, run `scrimp applier` as root."
+        ));
     };
     Ok(started?)
 }

@@ -111,8 +111,8 @@ impl List {
 }
 
 impl Chain {
-    /// Makes the first list of a new cluster. `nonce` must be random: it gives clusters with the same keys different
-    /// ids.
+    /// Makes the first list of a new cluster. No other cluster may have the same `nonce`: it gives clusters with the
+    /// same keys different ids.
     #[must_use]
     pub fn found(deployers: Deployers, nonce: [u8; 32], now: SystemTime) -> Self {
         let time = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -148,6 +148,17 @@ impl Chain {
     #[must_use]
     pub fn deployers(&self) -> &Deployers {
         &self.newest.deployers
+    }
+
+    /// Whether a list has exactly these keys, and no other key has had the last word.
+    ///
+    /// A machine that knows only the keys, and no anchor, must require that. Public keys are no secret: a stolen balancer
+    /// could make up a first list with its own key, and a second one that has the expected keys and keeps its parcels.
+    #[must_use]
+    pub fn is_vouched_by(&self, keys: &Deployers) -> bool {
+        let is_own = |signature: &Signature| keys.find(signature.key()).is_some();
+        self.earlier.iter().any(|list| list.deployers.has_same_keys(keys))
+            || (self.newest.deployers.has_same_keys(keys) && self.newest.signature.as_ref().is_none_or(is_own))
     }
 
     /// Appends the next list. After an error the chain is unchanged.

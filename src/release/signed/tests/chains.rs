@@ -167,3 +167,17 @@ fn chain_has_limits() {
     }
     assert_eq!(appended(&chain, &next_list(&chain, &keys, &[]), &key), Err(ChainError::Full));
 }
+
+#[test]
+#[ignore = "needs ssh-keygen"]
+fn keys_vouch_only_for_a_chain_in_which_they_have_had_a_say() {
+    let (ada, bob) = (Key::new(), Key::new());
+    let [adas, bobs] = [&ada, &bob].map(|key| Deployers::parse(&key.public()).unwrap());
+
+    let first = cluster_of(&ada.public());
+    let second = handed_over(&first, &ada, &bob, &["parcel"]);
+    let third = handed_over(&second, &bob, &bob, &[]);
+
+    let vouched = [first, second, third].map(|chain| [chain.is_vouched_by(&adas), chain.is_vouched_by(&bobs)]);
+    assert_eq!(vouched, [[true, false], [true, false], [true, true]]);
+}
