@@ -42,6 +42,7 @@
 //! |---|---|
 //! | the service starts, and no job of its last run is left | [`Applier::new`], with the stored [`SiteState`]s |
 //! | a session begins, has a message, or ends | [`Applier::opened`], [`Applier::receive`], [`Applier::closed`] |
+//! | a [`Job`] has printed a line | [`Applier::printed`] |
 //! | a [`Job`] has ended | [`Applier::finished`]; the next `step` must see its effect in [`Local`] |
 //! | a user runs `scrimp deploy` | [`Applier::manages`] tells whether to refuse that |
 //! | a user has run `scrimp delete` | only `step`, which sees it in [`Local`] |

@@ -9,7 +9,7 @@ use scrimp_model::name::{NodeName, SiteName};
 
 use self::site::Site;
 pub use self::site::SiteState;
-use super::message::{Fault, Installed, Orders, PARCELS_MAX, Report, SITES_MAX};
+use super::message::{Fault, Installed, Orders, PARCELS_MAX, Report, SITES_MAX, Text};
 use super::record::{Id, Release};
 use crate::digest::Digest;
 use crate::selector::Identity;
@@ -144,6 +144,19 @@ impl Applier {
         if let Some(site) = self.sites.get_mut(site) {
             site.finished(result, now);
         }
+    }
+
+    /// Takes a line of output from a site's job, for the user of its rollout. It must not have the value of a variable.
+    pub fn printed(&mut self, site: &SiteName, line: Text) {
+        if let Some(site) = self.sites.get_mut(site) {
+            site.printed(line);
+        }
+    }
+
+    /// Whether a site has a job or a lease, which a restart of the service would end.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        self.sites.values().any(Site::is_busy)
     }
 
     /// Whether a site belongs to the cluster on this machine, so that the applier would undo a deploy by hand.

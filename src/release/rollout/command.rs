@@ -123,6 +123,13 @@ pub enum Progress {
     Confirming,
     /// The rollout has failed, and the machines return.
     Returning,
+    /// A machine's job has printed something. This is no step, so a status never has it.
+    Output {
+        /// The machine.
+        machine: Machine,
+        /// The new lines.
+        lines: Vec<Text>,
+    },
 }
 
 /// The end of a command. Only [`Done`](Self::Done) is status 0.

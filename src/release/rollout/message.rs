@@ -3,7 +3,7 @@
 //! Each message has the whole state of its sender, and replaces the one before. Its frame is a length of four bytes,
 //! big-endian, and JSON. That JSON only grows: unknown fields are ignored, and unknown variants become `Unknown`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use scrimp_model::name::SiteName;
@@ -28,6 +28,9 @@ pub(super) const LEASE: Duration = Duration::from_secs(45);
 
 /// Maximum length of a [`Text`].
 const TEXT_BYTES_MAX: usize = 4096;
+
+/// Maximum number of lines in an [`Output`].
+const OUTPUT_LINES_MAX: usize = 40;
 
 /// Why a message cannot be sent or read. The session must end.
 #[derive(Debug, thiserror::Error)]
@@ -125,6 +128,32 @@ pub(super) struct Lease {
     pub rollout: Id,
     pub ticket: u64,
     pub reached: Reached,
+    #[serde(default)]
+    pub output: Output,
+}
+
+/// The last lines that the jobs of a lease have printed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Output {
+    /// The number of all lines so far.
+    pub count: u64,
+    lines: VecDeque<Text>,
+}
+
+impl Output {
+    pub(super) fn push(&mut self, line: Text) {
+        self.count += 1;
+        self.lines.push_back(line);
+        if self.lines.len() > OUTPUT_LINES_MAX {
+            self.lines.pop_front();
+        }
+    }
+
+    /// Returns the lines that follow the first `seen`, as far as they are kept.
+    pub(super) fn after(&self, seen: u64) -> Vec<Text> {
+        let new = usize::try_from(self.count.saturating_sub(seen)).unwrap_or(usize::MAX).min(OUTPUT_LINES_MAX);
+        self.lines.iter().skip(self.lines.len().saturating_sub(new)).cloned().collect()
+    }
 }
 
 /// How far a machine has come in a rollout.
@@ -233,4 +262,18 @@ pub(super) enum Step {
     },
     #[serde(other)]
     Unknown,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn output_returns_each_kept_line_once() {
+        let mut output = Output::default();
+        (1..=50).for_each(|number| output.push(number.to_string().into()));
+
+        assert_eq!(output.after(48), ["49", "50"].map(|line| Text::from(line.to_owned())));
+        assert_eq!([0, 50, u64::MAX].map(|seen| output.after(seen).len()), [OUTPUT_LINES_MAX, 0, 0]);
+    }
 }

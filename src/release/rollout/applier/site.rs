@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{ApplierAction, Job, JobResult, SESSIONS_MAX};
 use crate::digest::Digest;
-use crate::rollout::message::{Claim, Fault, Installed, LEASE, Lease, Reached, SiteOrder, SiteReport, Step};
+use crate::rollout::message::{
+    Claim, Fault, Installed, LEASE, Lease, Output, Reached, SiteOrder, SiteReport, Step, Text,
+};
 use crate::rollout::record::{Id, Record, Release};
 use crate::rollout::sealed::Sealed;
 use crate::selector::{Identity, Match};
@@ -151,6 +153,16 @@ impl Site {
         }
     }
 
+    pub(super) fn printed(&mut self, line: Text) {
+        if let Some((_, lease)) = &mut self.lease {
+            lease.output.push(line);
+        }
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.lease.is_some() || self.job.is_some()
+    }
+
     fn set_back(&mut self, wanted: Option<Id>, fault: Fault, now: Instant) {
         let earlier = self.setback.take().filter(|setback| setback.wanted == wanted);
         let retries = earlier.map_or(0, |setback| setback.retries.saturating_add(1));
@@ -210,10 +222,8 @@ impl Site {
         if self.claim().is_none() {
             self.lease = self.orders.iter().find_map(|(balancer, (order, _))| {
                 let claim = order.claim.as_ref().filter(|claim| claim.step == Step::Lock)?;
-                Some((
-                    balancer.clone(),
-                    Lease { rollout: claim.rollout, ticket: claim.ticket, reached: Reached::Locked },
-                ))
+                let Claim { rollout, ticket, .. } = *claim;
+                Some((balancer.clone(), Lease { rollout, ticket, reached: Reached::Locked, output: Output::default() }))
             });
         }
 
@@ -359,8 +369,7 @@ impl Site {
     }
 
     pub(super) fn is_managed(&self, identity: &Identity) -> bool {
-        let is_in_rollout = self.lease.is_some() || self.job.is_some();
-        is_in_rollout || self.state.is_present || self.state.is_stopped() || self.state.wanted(identity).is_some()
+        self.is_busy() || self.state.is_present || self.state.is_stopped() || self.state.wanted(identity).is_some()
     }
 
     pub(super) fn needs_ticks(&self) -> bool {

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use super::plan::activates;
 use super::view::{View, is_for};
-use crate::rollout::command::{Command, Machine, Refusal};
-use crate::rollout::message::{Reached, Step};
+use crate::rollout::command::{Command, Machine, Progress, Refusal};
+use crate::rollout::message::{Lease, Reached, Step};
 use crate::rollout::record::{Id, Release};
 
 /// Time that a rollout waits for a machine to respond. It is longer than the lease of a dead balancer.
@@ -31,11 +31,18 @@ pub(super) struct Member {
     pub activates: bool,
     /// Whether its failure ends the rollout.
     pub has_veto: bool,
+    /// The number of its lines of output that the user has got.
+    printed: u64,
 }
 
 impl Member {
     pub(super) fn order(&mut self, step: Step, now: Instant) {
         (self.step, self.since) = (step, now);
+    }
+
+    /// Returns the lease that `machine` reports for this claim of `rollout`.
+    fn lease<'a>(&self, rollout: Id, machine: &Machine, view: &View<'a>) -> Option<&'a Lease> {
+        view.report(machine)?.lease.as_ref().filter(|lease| (lease.rollout, lease.ticket) == (rollout, self.ticket))
     }
 }
 
@@ -58,8 +65,21 @@ impl Leases {
 
     /// Returns how far a member has come, or `None` if it does not report its lease.
     pub(super) fn reached<'a>(&self, machine: &Machine, view: &View<'a>) -> Option<&'a Reached> {
-        let lease = view.report(machine)?.lease.as_ref()?;
-        (lease.rollout == self.rollout && lease.ticket == self.members.get(machine)?.ticket).then_some(&lease.reached)
+        Some(&self.members.get(machine)?.lease(self.rollout, machine, view)?.reached)
+    }
+
+    /// Returns what the members have printed since the last call.
+    pub(super) fn new_output(&mut self, view: &View<'_>) -> Vec<Progress> {
+        let mut output = Vec::new();
+        for (machine, member) in &mut self.members {
+            let Some(lease) = member.lease(self.rollout, machine, view) else { continue };
+            let lines = lease.output.after(member.printed);
+            member.printed = lease.output.count;
+            if !lines.is_empty() {
+                output.push(Progress::Output { machine: machine.clone(), lines });
+            }
+        }
+        output
     }
 
     fn is_taken(&self, machine: &Machine, view: &View<'_>) -> bool {
@@ -102,7 +122,15 @@ impl Leases {
 
     fn new_member(&mut self, now: Instant) -> Member {
         self.tickets += 1;
-        Member { ticket: self.tickets, step: Step::Lock, since: now, heard: now, activates: false, has_veto: false }
+        Member {
+            ticket: self.tickets,
+            step: Step::Lock,
+            since: now,
+            heard: now,
+            activates: false,
+            has_veto: false,
+            printed: 0,
+        }
     }
 
     /// Gives up on the members that take too long. Returns whether all have granted their lease.

@@ -126,6 +126,8 @@ impl Rollout {
         now: Instant,
         actions: &mut Vec<BalancerAction>,
     ) -> Option<Record> {
+        actions.extend(self.leases.new_output(view).into_iter().map(|lines| BalancerAction::Progress(self.id, lines)));
+
         if matches!(self.phase, Phase::Lock) {
             match self.lock(view, now) {
                 Ok(Some(plan)) => actions.extend(self.begin(plan, now)),
