@@ -31,7 +31,9 @@ impl AdminAddr {
         Some(Self::Unix(path))
     }
 
-    pub(crate) fn is_read_only(&self) -> bool {
+    /// Returns whether this is a socket that only reads.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
         matches!(self, Self::Unix(path) if path.to_string_lossy().ends_with(READ_ONLY))
     }
 }

@@ -19,6 +19,7 @@ pub mod problems;
 mod readiness;
 mod recorder;
 mod releases;
+mod relay;
 mod removals;
 mod request_totals;
 mod routes;
@@ -40,6 +41,7 @@ pub use history::History;
 pub use invitations::InvitationRequest;
 use parking_lot::Mutex;
 pub use recorder::Recorder;
+pub use relay::{RelayClient, RelayRequest};
 pub use routes::{VERSION_HEADER, is_ip_or_localhost};
 use scrimp_model::Failure;
 use scrimp_model::certificate::Managed;
@@ -172,6 +174,8 @@ pub struct Sources {
     pub invitations: Option<mpsc::Sender<InvitationRequest>>,
     /// Receives requests to remove backends, if this node is a balancer.
     pub removals: Option<mpsc::Sender<RemovalRequest>>,
+    /// Receives the connections of this machine's applier.
+    pub relay: Option<mpsc::Sender<RelayRequest>>,
     /// Receives requests to open a closed route, if this node is a balancer.
     pub open: Option<mpsc::Sender<OpenRequest>>,
     /// Receives requests to end an alert, if this node is a balancer.

@@ -18,6 +18,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use scrimp_model::name::NodeName;
+use scrimp_release::rollout::Progress;
 use scrimp_report::releases::{DepotHandle, ReleaseAction, ReleaseRequest};
 use scrimp_sys::channel_body::ChannelBody;
 use scrimp_sys::watch::Watched as _;
@@ -139,10 +140,13 @@ impl Command {
             let text = tokio::select! {
                 // Show all steps before the result.
                 biased;
-                Some(next) = steps.recv() => {
-                    since = Instant::now();
-                    step.insert(sentences::progress(&next)).clone()
-                }
+                Some(next) = steps.recv() => match next {
+                    Progress::Output { .. } => sentences::progress(&next),
+                    _ => {
+                        since = Instant::now();
+                        step.insert(sentences::progress(&next)).clone()
+                    }
+                },
                 reply = &mut replied => break reply,
                 () = sleep(REMINDER_INTERVAL) => self.reminder(step.as_deref(), since),
             };

@@ -163,6 +163,7 @@ pub(super) fn router(shared: Shared) -> Router {
         .route("/v1/deploy", post(deploy))
         .route("/v1/publish", post(releases::publish))
         .route("/v1/rollback", post(releases::rollback))
+        .route(scrimp_release::relay::PATH, post(super::relay::open))
         .route("/v1/invite", post(invitations::create))
         .route("/v1/invitations/revoke", post(invitations::revoke))
         .route("/v1/revoke", post(removals::remove))

@@ -14,12 +14,13 @@ use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
 use scrimp_sys::watch::Watched as _;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::bind::{Listener, SocketFile};
+use super::relay::ClientUser;
 use super::request_totals::RequestTotals;
 use super::routes::{AllowedHosts, Shared, Via, router};
 use super::{Admin, AdminAddr, Sources};
@@ -106,25 +107,31 @@ async fn listen(listener: Listener, router: Router, shutdown: CancellationToken)
 
     match listener {
         Listener::Unix { listener, file, .. } => match UnixListener::from_std(listener) {
-            Ok(listener) => accept_all(|| listener.accept(), router, shutdown, Some(file)).await,
+            Ok(listener) => accept_all(|| accept_unix(&listener), router, shutdown, Some(file)).await,
             Err(error) => log_error(error),
         },
         Listener::Tcp { listener, .. } => match TcpListener::from_std(listener) {
-            Ok(listener) => accept_all(|| listener.accept(), router, shutdown, None).await,
+            Ok(listener) => accept_all(|| accept_tcp(&listener), router, shutdown, None).await,
             Err(error) => log_error(error),
         },
     }
 }
 
+async fn accept_unix(listener: &UnixListener) -> io::Result<(UnixStream, ClientUser)> {
+    let (stream, _) = listener.accept().await?;
+    let user = ClientUser(stream.peer_cred().ok().map(|client| client.uid()));
+    Ok((stream, user))
+}
+
+async fn accept_tcp(listener: &TcpListener) -> io::Result<(TcpStream, ClientUser)> {
+    Ok((listener.accept().await?.0, ClientUser(None)))
+}
+
 /// Serves at most [`CONNECTIONS_MAX`] connections at a time until `shutdown`. Then removes the socket `file`, and waits
 /// for the open connections to close.
-async fn accept_all<F, S, A>(
-    accept: impl Fn() -> F,
-    router: Router,
-    shutdown: CancellationToken,
-    file: Option<SocketFile>,
-) where
-    F: Future<Output = io::Result<(S, A)>>,
+async fn accept_all<F, S>(accept: impl Fn() -> F, router: Router, shutdown: CancellationToken, file: Option<SocketFile>)
+where
+    F: Future<Output = io::Result<(S, ClientUser)>>,
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let mut connections = JoinSet::new();
@@ -138,8 +145,8 @@ async fn accept_all<F, S, A>(
             () = shutdown.cancelled() => break,
             _ = connections.join_next(), if is_full => {}
             accepted = accept(), if !is_full => match accepted {
-                Ok((stream, _)) => {
-                    connections.spawn(serve_connection(stream, router.clone(), shutdown.clone()));
+                Ok((stream, user)) => {
+                    connections.spawn(serve_connection(stream, user, router.clone(), shutdown.clone()));
                 }
                 Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
             },
@@ -152,11 +159,18 @@ async fn accept_all<F, S, A>(
 
 /// Serves one connection until the client closes it, it times out, or the server shuts down. Errors are not logged,
 /// because they only concern the client.
-async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Unpin, router: Router, shutdown: CancellationToken) {
+async fn serve_connection(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    user: ClientUser,
+    router: Router,
+    shutdown: CancellationToken,
+) {
     // This lock is held while a request is being handled, which postpones the connection's timeout.
     let busy = Arc::new(tokio::sync::Mutex::new(()));
     let router = TowerToHyperService::new(router);
     let service = service_fn(|mut request: Request<Incoming>| {
+        request.extensions_mut().insert(user);
+
         // `CONNECTION_TIMEOUT` waits for a request in progress, but not for one with a body, because the client may
         // never finish sending that.
         let is_complete = request.body().is_end_stream();
@@ -173,7 +187,8 @@ async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Unpin, router: R
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(HEAD_BYTES_MAX)
-        .serve_connection(TokioIo::new(stream), service);
+        .serve_connection(TokioIo::new(stream), service)
+        .with_upgrades();
     let timed_out = async {
         sleep(CONNECTION_TIMEOUT).await;
         let _idle = busy.lock().await;
@@ -211,7 +226,8 @@ mod tests {
         ] {
             let start = tokio::time::Instant::now();
             let (mut client, server) = tokio::io::duplex(1000);
-            let serving = tokio::spawn(serve_connection(server, router.clone(), CancellationToken::new()));
+            let serving =
+                tokio::spawn(serve_connection(server, ClientUser(None), router.clone(), CancellationToken::new()));
 
             client.write_all(request.as_bytes()).await.unwrap();
             let mut text = String::new();

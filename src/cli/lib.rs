@@ -100,6 +100,8 @@ pub async fn run(command: Command) -> Result<(), ExitReason> {
         Command::Publish => releases::publish().await,
         Command::Releases(args) => releases::list(&args).await,
         Command::Rollback(args) => releases::rollback(&args).await,
+        Command::Applier => site::managed::serve().await,
+        Command::ApplierTask => site::managed::run_task().await,
         Command::Run(args) => run::run(&args).await,
         Command::Healthcheck(args) => ask::healthcheck(&args).await,
         Command::Render(args) => render::run(&args).await,

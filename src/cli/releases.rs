@@ -97,7 +97,7 @@ async fn follow(node: &Client, path: &str, body: ChannelBody) -> Result<ResultVi
     loop {
         let UpdateView { progress, result } = lines.next().await?;
         if let Some(progress) = progress {
-            log::print_error(table::clean(&progress));
+            progress.lines().for_each(|line| log::print_error(table::clean(line)));
         }
         if let Some(result) = result {
             return Ok(result);

@@ -1,13 +1,14 @@
 //! `scrimp deploy`, `add` and `delete`: change one site of this machine, all or nothing.
 //!
 //! The commands differ only in where the site's text comes from. This file checks the change, and [`driver`]
-//! executes it.
+//! executes it. [`managed`] makes the same changes for the cluster's releases.
 
 mod access;
 mod dotenv;
 mod driver;
 mod files;
 mod fingerprint;
+pub(super) mod managed;
 mod opened;
 mod release;
 mod unreadable;
@@ -59,6 +60,7 @@ impl Change<'_> {
 pub(super) async fn deploy(args: &args::Deploy) -> Result<(), ExitReason> {
     let name = begin(&args.name)?;
     if args.check_directory {
+        managed::refuse_by_hand(&name)?;
         return release::check_directory(&args.directory).map_err(invalid);
     }
 
@@ -66,11 +68,12 @@ pub(super) async fn deploy(args: &args::Deploy) -> Result<(), ExitReason> {
 
     // Read the release only with the lock, because it may change while this command waits for another deploy.
     let files = SiteFiles::lock(&name)?;
-    let (directory, mut site) = release::read(&name, &args.directory).map_err(invalid)?;
+    managed::refuse_by_hand(&name)?;
+    let (directory, mut site) = release::read(&name, &args.directory, "scrimp.toml").map_err(invalid)?;
 
     let variables =
         given.map_or(Ok(None), |given| given.replacement_for(files.variables().as_deref())).map_err(invalid)?;
-    let is_edited = describe_release(&mut site, &directory, files.installed().as_ref(), variables.is_some())?;
+    let is_edited = describe_release(&mut site, &directory, files.installed().as_ref(), variables.is_some(), None)?;
     let shown = log::escape(&directory);
     if is_edited {
         log::print_error(format_args!(
@@ -105,6 +108,7 @@ fn describe_release(
     directory: &str,
     old: Option<&SiteFile>,
     has_new_variables: bool,
+    cluster_release: Option<u64>,
 ) -> anyhow::Result<bool> {
     let path = Path::new(directory);
     let fingerprint =
@@ -121,6 +125,9 @@ fn describe_release(
         old.and_then(SiteFile::variables_id)
     };
     site.set_release(directory, id.as_deref());
+    if let Some(id) = cluster_release {
+        site.set_cluster_release(id);
+    }
 
     // A site that was saved without a fingerprint gets none until it changes. Otherwise its migration would run again.
     let equals_saved = old.is_some_and(|old| old.text == site.text);
@@ -134,6 +141,7 @@ fn describe_release(
 pub(super) async fn add(args: &args::Add) -> Result<(), ExitReason> {
     let name = begin(&args.name)?;
     let files = SiteFiles::lock(&name)?;
+    managed::refuse_by_hand(&name)?;
 
     let (old, _) = setup::load_for_site(None, Purpose::Inspect)?;
     let site =
@@ -156,8 +164,14 @@ pub(super) async fn delete(args: &args::Delete) -> Result<(), ExitReason> {
         log::print_error(format_args!("This machine has no site {name}: `ls /etc/scrimp/sites.d` lists its sites."));
     }
 
-    let site = SiteFile { path: SiteFile::installed_path(&name), name, text: String::new() };
-    Change::new(site).make(files, "deleted").await
+    let is_managed = files.exists() && scrimp_applier::manages(&name);
+    let done = if is_managed { "stopped on this machine, until the site's next deploy" } else { "deleted" };
+    Change::new(saved_site(name, String::new())).make(files, done).await
+}
+
+/// Returns the site `name` with this text, at the path of its saved file.
+fn saved_site(name: SiteName, text: String) -> SiteFile {
+    SiteFile { path: SiteFile::installed_path(&name), name, text }
 }
 
 /// Checks the name of a site, and that this user may change the sites of this machine.

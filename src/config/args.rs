@@ -60,7 +60,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Manage the releases of the cluster", &["releases", "rollback", "publish"]),
     ("Deploy and configure", &["deploy", "run", "add", "delete", "restart", "drain", "undrain", "check", "reload"]),
     ("Manage access", &["revoke", "admit", "open", "keygen", "password"]),
-    ("Run a node in the foreground", &["lb", "backend"]),
+    ("Run a node in the foreground", &["lb", "backend", "applier"]),
     ("Other tools", &["php", "healthcheck", "alert", "seeds", "render", "addresses", "completions"]),
 ];
 
@@ -190,6 +190,16 @@ configuration again.")]
     /// Run a backend: offer applications to the balancers
     #[command(after_help = backend_help())]
     Backend(Backend),
+    /// Run the root service that verifies and applies the cluster's releases
+    #[command(after_help = "\
+The packages run this as the service scrimp-applier. It opens no port, and reaches the balancers
+through the node on this machine. It does nothing until /etc/scrimp/deployers exists.
+
+It unpacks releases into /srv/SITE/releases, and keeps its state in /var/lib/scrimp-applier.")]
+    Applier,
+    /// Do one task of the applier, which its standard input describes
+    #[command(hide = true)]
+    ApplierTask,
     /// Check the configuration and list all errors
     #[command(after_help = "\
 Examples:

@@ -66,7 +66,7 @@ use scrimp_sys::state_file::StateDirectory;
 use section::Section;
 pub use shared::not_copied;
 use site::Site;
-pub use site::{CANDIDATES, EDIT_ID_PREFIX, SITES_D, SiteFile, VariableFiles};
+pub use site::{CANDIDATES, DEPLOY_LOCK, EDIT_ID_PREFIX, SITES_D, SiteFile, VariableFiles};
 pub use skipped::{SavedApp, Skipped, load_for_start};
 use source::specs_from_flag_or_env;
 pub use source::{FORMER_MAIN_FILES, MAIN_FILE, MAIN_FILES};

@@ -30,6 +30,12 @@ pub const CANDIDATES: &str = "/run/scrimp-deploy";
 /// The start of the comment that has the fingerprint of a release's files.
 const FINGERPRINT_PREFIX: &str = "# Fingerprint of the release's files: ";
 
+/// The start of the comment that has the id of a release that the applier has deployed.
+const CLUSTER_RELEASE_PREFIX: &str = "# Release of the cluster: ";
+
+/// The file in [`CANDIDATES`] whose lock prevents concurrent changes to the sites.
+pub const DEPLOY_LOCK: &str = "lock";
+
 /// The start of the id that a site gets when its release was edited in place. Any new id restarts the programs that use
 /// the site's variables. This one restarts the others too.
 pub const EDIT_ID_PREFIX: &str = "edit-";
@@ -108,6 +114,19 @@ impl SiteFile {
     #[must_use]
     pub fn fingerprint(&self) -> Option<&str> {
         self.text.lines().rev().find_map(|line| line.strip_prefix(FINGERPRINT_PREFIX))
+    }
+
+    /// Marks the site as the cluster's release with this id. Call this after [`Self::set_release`].
+    pub fn set_cluster_release(&mut self, id: u64) {
+        self.text += &format!("{CLUSTER_RELEASE_PREFIX}{id:016x}\n");
+    }
+
+    /// Returns the id of the cluster's release, or `None` if the site was deployed by hand.
+    #[must_use]
+    pub fn cluster_release(&self) -> Option<u64> {
+        // Read only the table that a deploy has appended. The user's part may be a copy of a saved site.
+        let mut lines = self.text.lines().rev().take_while(|line| *line != "[release]");
+        u64::from_str_radix(lines.find_map(|line| line.strip_prefix(CLUSTER_RELEASE_PREFIX))?, 16).ok()
     }
 
     fn release_table(&self) -> ReleaseTable {
@@ -293,6 +312,18 @@ mod tests {
         let (id, fingerprint) = check_text("site-edited.toml", Growth::Never, &site.text, read);
         assert!(id.starts_with(EDIT_ID_PREFIX));
         assert_eq!(fingerprint, "00112233445566778899aabbccddeeff");
+    }
+
+    #[test]
+    fn only_the_appended_table_names_a_release_of_the_cluster() {
+        let text = format!("{CLUSTER_RELEASE_PREFIX}01\n");
+        let mut site = SiteFile { name: "shop".parse().unwrap(), path: "shop.toml".into(), text };
+        site.set_release("/srv/shop/v1", None);
+        assert_eq!(site.cluster_release(), None);
+
+        site.set_cluster_release(u64::MAX);
+        site.set_fingerprint("00");
+        assert_eq!(site.cluster_release(), Some(u64::MAX));
     }
 
     #[test]

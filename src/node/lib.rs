@@ -17,6 +17,7 @@ mod backend;
 mod balancer;
 mod bind;
 mod rejoin;
+mod relay;
 mod reload;
 mod seeds;
 mod signals;
@@ -358,6 +359,7 @@ impl Node {
             invitations: None,
             removals: None,
             open: None,
+            relay: None,
             alerts: None,
             depot: None,
         }
@@ -365,7 +367,7 @@ impl Node {
 
     /// Starts the admin API, if there is one. In any case, starts the task that finds the problems for the status,
     /// because these are also logged.
-    fn serve_admin(&mut self, sources: Sources) {
+    fn serve_admin(&mut self, mut sources: Sources) {
         self.start_recorder(sources.clone());
         self.spawn_until_closed(unreadable::report(self.config.state.clone()));
         self.spawn_until_closed(scrimp_admin::problems::follow(sources.clone()));
@@ -373,6 +375,10 @@ impl Node {
             for address in admin.addresses() {
                 info!("admin API listens at {address}");
             }
+            let (relay, requests) = mpsc::channel(1);
+            sources.relay = Some(relay);
+            self.spawn_until_closed(relay::run(Arc::clone(&self.gossip), requests));
+
             let closed = self.closed.clone();
             self.spawn(async move { admin.serve(sources, closed).await });
         }

@@ -11,6 +11,7 @@
 //! This module does no I/O.
 
 pub mod digest;
+pub mod relay;
 pub mod rollout;
 pub mod selector;
 pub mod signed;

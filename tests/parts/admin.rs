@@ -169,6 +169,7 @@ fn balancer() -> (Sources, Reports) {
         invitations: None,
         removals: None,
         open: None,
+        relay: None,
         alerts: None,
         depot: None,
     };

@@ -204,6 +204,8 @@ fn paths_are_opened_in_one_place() {
         "seed/s3/credentials_file.rs",
         // Commands run with the permissions of the user who gives them the path.
         "cli/",
+        // The applier opens only what no other user than root can change, and the admin socket, which it does not trust.
+        "applier/",
         // `scrimp php` has only the permissions of the site.
         "php/",
     ];

@@ -27,6 +27,10 @@ pub(super) fn progress(progress: &Progress) -> String {
         Progress::Spreading { done, total } => format!("the release runs on {done} of {total} machines"),
         Progress::Confirming => "the change is current, and the machines confirm it".to_owned(),
         Progress::Returning => "the rollout has failed, and the machines return".to_owned(),
+        Progress::Output { machine, lines } => {
+            let lines = lines.iter().flat_map(|text| text.as_str().lines());
+            Vec::from_iter(lines.map(|line| format!("  {}: {line}", machine.name))).join("\n")
+        }
     }
 }
 

@@ -8,16 +8,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use scrimp_config::{CANDIDATES, ETC, SITES_D, SiteFile, VariableFiles};
+use scrimp_config::{CANDIDATES, DEPLOY_LOCK, ETC, SITES_D, SiteFile, VariableFiles};
 use scrimp_model::name::SiteName;
 use scrimp_report::log;
 use scrimp_sys::state_file::write_atomic;
 use scrimp_sys::{text, users};
 
 use crate::setup::create_directory;
-
-/// The lock file in [`CANDIDATES`], which prevents concurrent changes to the sites.
-const LOCK: &str = "lock";
 
 /// How long a command waits for the lock. Another deploy holds it during its migration, and while its workers finish.
 const LOCK_TIMEOUT: Duration = Duration::from_mins(30);
@@ -34,7 +31,7 @@ pub(super) struct SiteFiles {
     /// The file with the site's new, unsaved version, locked while the deploy runs. When it is closed, the backend
     /// reverts to the saved version.
     candidate: Option<File>,
-    /// The locked file [`LOCK`].
+    /// The locked file [`DEPLOY_LOCK`].
     pub(super) lock: File,
 }
 
@@ -42,7 +39,7 @@ impl SiteFiles {
     /// Waits for the lock, and cleans up after a command that was killed.
     pub(super) fn lock(name: &SiteName) -> anyhow::Result<Self> {
         let directory = Path::new(ETC).join(SITES_D);
-        let path = Path::new(CANDIDATES).join(LOCK);
+        let path = Path::new(CANDIDATES).join(DEPLOY_LOCK);
         create_directory(Path::new(CANDIDATES))?;
         let failed = || format!("cannot lock {}", path.display());
         let lock = OpenOptions::new().append(true).create(true).mode(0o600).open(&path).with_context(failed)?;
@@ -144,7 +141,7 @@ impl SiteFiles {
     /// that is still pending. Deletes the site's other temporary files, and the unsaved versions (candidates) of all
     /// sites.
     fn clean_up(&self) -> io::Result<()> {
-        for entry in fs::read_dir(CANDIDATES)?.flatten().filter(|entry| entry.file_name() != LOCK) {
+        for entry in fs::read_dir(CANDIDATES)?.flatten().filter(|entry| entry.file_name() != DEPLOY_LOCK) {
             fs::remove_file(entry.path())?;
         }
 

@@ -13,14 +13,14 @@ use scrimp_sys::permissions::{Untrusted, changeable_part, is_writable_by_others}
 /// The end of each refusal. `chown` would turn the files and links that the other user has planted into root's own.
 const NO_CHOWN: &str = "Do not just change the owner or the permissions: that user may have planted files there";
 
-/// Returns the release's directory without links, and its `scrimp.toml`.
-pub(super) fn read(name: &SiteName, directory: &Path) -> anyhow::Result<(String, SiteFile)> {
-    check_protected(&directory.join("scrimp.toml"))?;
+/// Returns the release's directory without links, and the site file at the relative path `file`.
+pub(super) fn read(name: &SiteName, directory: &Path, file: &str) -> anyhow::Result<(String, SiteFile)> {
+    check_protected(&directory.join(file))?;
     let directory = directory.canonicalize()?;
     let shown = directory.to_str().with_context(|| format!("{} is not UTF-8: rename it", directory.display()))?;
     check_content(&directory)?;
 
-    let site = SiteFile::read(name, directory.join("scrimp.toml")).map_err(anyhow::Error::msg)?;
+    let site = SiteFile::read(name, directory.join(file)).map_err(anyhow::Error::msg)?;
     // Reject a file without settings: it is probably the result of a failed copy.
     let has_settings =
         site.text.lines().any(|line| line.chars().find(char::is_ascii_graphic).is_some_and(|first| first != '#'));

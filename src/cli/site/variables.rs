@@ -42,21 +42,35 @@ impl GivenVariables {
         let source: Box<dyn Read> =
             if is_input { Box::new(io::stdin()) } else { Box::new(File::open(path).with_context(failed)?) };
         let given = text::read(source, VARIABLES_BYTES_MAX).with_context(failed)?;
-
-        let dotenv = dotenv::parse(&given).map_err(|RefusedLine { number, refusal }| {
-            anyhow!("--set-environment: {origin}, line {number}: {refusal}")
-        })?;
+        let given = Self::parse(origin, &given).context("--set-environment")?;
 
         // Reject empty standard input: it probably means that the previous command in a pipeline has failed.
         ensure!(
-            !is_input || !dotenv.variables.is_empty(),
+            !is_input || !given.dotenv.variables.is_empty(),
             "--set-environment: the input is empty. To delete all variables, use /dev/null"
         );
+        Ok(given)
+    }
+
+    /// Parses the text of a `.env` file. `origin` is its name in messages.
+    pub(super) fn parse(origin: String, given: &str) -> anyhow::Result<Self> {
+        let dotenv = dotenv::parse(given)
+            .map_err(|RefusedLine { number, refusal }| anyhow!("{origin}, line {number}: {refusal}"))?;
 
         let text = format_variables(dotenv.variables.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-        ensure!(text.len() as u64 <= VARIABLES_BYTES_MAX, "--set-environment: they take more than 128 KiB");
+        ensure!(text.len() as u64 <= VARIABLES_BYTES_MAX, "they take more than 128 KiB");
 
         Ok(Self { origin, dotenv, text })
+    }
+
+    /// Returns the values.
+    pub(super) fn into_values(self) -> Vec<String> {
+        self.dotenv.variables.into_values().collect()
+    }
+
+    /// Lets [`Self::replacement_for`] accept each new value, whatever the site uses now.
+    pub(super) fn allow_all_changes(&mut self) {
+        self.dotenv.interpreted.iter_mut().for_each(|line| line.literal = None);
     }
 
     /// Returns the text that must replace the site's `stored` variables, or `None` if they have the same values. Prints
