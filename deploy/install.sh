@@ -2,7 +2,7 @@
 # Installs scrimp on this machine, or upgrades it:
 #   curl -fsSL ADDRESS/install.sh | sudo sh
 # It downloads the package for this distribution and CPU, verifies its checksum and installs it. It has no prompts,
-# starts nothing and makes no key. `curl … | sh -s -- --dry-run` only prints what it would do.
+# starts no node and makes no key. `curl … | sh -s -- --dry-run` only prints what it would do.
 #
 # Take this file from a release: `deploy/packages/build` fills in the next two values. SCRIMP_URL selects a mirror of the
 # release at another address.

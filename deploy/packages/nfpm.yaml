@@ -32,9 +32,11 @@ contents:
   - { src: deploy/systemd/scrimp-lb.service, dst: /usr/lib/systemd/system/scrimp-lb.service, file_info: { mode: 0644 } }
   - { src: deploy/systemd/scrimp-lb.socket, dst: /usr/lib/systemd/system/scrimp-lb.socket, file_info: { mode: 0644 } }
   - { src: deploy/systemd/scrimp-backend.service, dst: /usr/lib/systemd/system/scrimp-backend.service, file_info: { mode: 0644 } }
+  - { src: deploy/systemd/scrimp-applier.service, dst: /usr/lib/systemd/system/scrimp-applier.service, file_info: { mode: 0644 } }
   # Alpine has OpenRC in place of systemd.
   - { src: deploy/openrc/scrimp.initd, dst: /etc/init.d/scrimp-lb, packager: apk, file_info: { mode: 0755 } }
   - { src: deploy/openrc/scrimp.initd, dst: /etc/init.d/scrimp-backend, packager: apk, file_info: { mode: 0755 } }
+  - { src: deploy/openrc/scrimp-applier.initd, dst: /etc/init.d/scrimp-applier, packager: apk, file_info: { mode: 0755 } }
 
 scripts:
   postinstall: deploy/packages/after-install
