@@ -4,7 +4,6 @@
 //! executes it. [`managed`] makes the same changes for the cluster's releases.
 
 mod access;
-mod dotenv;
 mod driver;
 mod files;
 mod fingerprint;

@@ -231,6 +231,11 @@ pub(super) fn name_of(path: &Path) -> io::Result<SiteName> {
     path.file_stem().unwrap_or_default().to_string_lossy().parse().map_err(io::Error::other)
 }
 
+/// Reads a site that belongs to no directory of this machine.
+pub(super) fn read_one<'n>(file: &SiteFile, config_errors: &'n ErrorCollector) -> Site<'n> {
+    open(file.name.clone(), file.path.clone(), file.parse(config_errors), Path::new(ETC), config_errors)
+}
+
 /// Turns a parsed file into a [`Site`]: takes out `[release]`, and resolves the paths against its directory.
 fn open<'n>(
     name: SiteName,

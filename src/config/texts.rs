@@ -113,6 +113,8 @@ pub(super) struct TextReader {
     pub(super) site_paths: Option<Vec<PathBuf>>,
     /// The texts that are used in place of the files on disk.
     kept: BTreeMap<Key, Arc<str>>,
+    /// The text that is used in place of any other file on disk.
+    placeholder: Option<&'static str>,
     read: RefCell<BTreeMap<Key, Arc<str>>>,
 }
 
@@ -120,6 +122,11 @@ impl TextReader {
     /// Returns a reader that reads everything from disk.
     pub(super) fn from_disk(files: Files) -> Self {
         Self { files, ..Self::default() }
+    }
+
+    /// Returns a reader that opens no file, and returns `text` for each.
+    pub(super) fn of_placeholder(text: &'static str) -> Self {
+        Self { placeholder: Some(text), ..Self::default() }
     }
 
     /// Returns a reader that finds neither a main file nor a site in `directory`.
@@ -143,7 +150,7 @@ impl TextReader {
             site_paths.extend(changed.filter(|path| source::may_exist(path)));
         }
 
-        Self { files, site_paths: Some(site_paths), kept, read: RefCell::default() }
+        Self { files, site_paths: Some(site_paths), kept, ..Self::default() }
     }
 
     /// Returns the text of `path`, and calls `from_disk` unless a text is kept for it. `owner` is the configuration
@@ -157,6 +164,7 @@ impl TextReader {
         let key = Key { owner: owner.map(Path::to_owned), path: path.to_owned() };
         let text = match self.kept.get(&key) {
             Some(text) => Arc::clone(text),
+            None if let Some(text) = self.placeholder => text.into(),
             None => from_disk(path)?.into(),
         };
 

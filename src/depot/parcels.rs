@@ -4,13 +4,14 @@
 //! |---|---|
 //! | `DIGEST` | a parcel that was verified. It appears only when it and its label are durable |
 //! | `DIGEST.json` | its [`Label`] |
+//! | `DIGEST.summary` | what the depot has found in its archive, so that a start reads no archive |
 //! | `DIGEST.part` | the start of a parcel, from which a transfer resumes |
 //! | `RANDOM.part` | an upload |
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read as _, Seek as _, Write};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use scrimp_release::signed::{
     Chain, Code, Content, Deletion, PARCEL_BYTES_MAX, Refusal, Signature, Variables, Verified, Verifier,
 };
 use scrimp_sys::state_file::write_atomic;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// The size of the pieces in which a parcel is read.
@@ -33,6 +35,9 @@ const UNSYNCED_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
 /// Time after which an untouched part is deleted.
 const PART_AGE_MAX: Duration = Duration::from_secs(3600);
+
+/// The extensions of the files that belong to a parcel.
+const SIDE_FILES: [&str; 2] = ["json", "summary"];
 
 /// Parcels have secrets, so only the node's user can read them.
 pub(crate) const FILE_MODE: u32 = 0o600;
@@ -165,8 +170,14 @@ impl Parcels {
             incoming.length = 0;
         }
 
-        incoming.check_room(size - incoming.length)?;
+        incoming.check_room(size - incoming.length).inspect_err(|_| incoming.is_resumable = false)?;
         Ok(incoming)
+    }
+
+    /// Returns the number of bytes from which a transfer of the parcel would resume.
+    #[must_use]
+    pub fn received(&self, parcel: Digest) -> u64 {
+        fs::metadata(self.path(parcel).with_extension("part")).map_or(0, |part| part.len())
     }
 
     /// Begins a parcel that the caller verifies while it writes it. Call [`Incoming::keep`] then.
@@ -184,14 +195,28 @@ impl Parcels {
     /// Deletes a parcel. A transfer that has opened it goes on.
     pub fn remove(&self, parcel: Digest) {
         let _ = fs::remove_file(self.path(parcel));
-        let _ = fs::remove_file(self.path(parcel).with_extension("json"));
+        for extension in SIDE_FILES {
+            let _ = fs::remove_file(self.path(parcel).with_extension(extension));
+        }
+    }
+
+    /// Returns what [`Parcels::set_summary`] has stored.
+    pub(crate) fn summary<T: DeserializeOwned>(&self, parcel: Digest) -> Option<T> {
+        serde_json::from_slice(&fs::read(self.path(parcel).with_extension("summary")).ok()?).ok()
+    }
+
+    /// Stores something that can be computed from a parcel again, and so ignores errors.
+    pub(crate) fn set_summary(&self, parcel: Digest, summary: &impl Serialize) {
+        if let Ok(json) = serde_json::to_vec(summary) {
+            let _ = write_atomic(&self.path(parcel).with_extension("summary"), &json, FILE_MODE);
+        }
     }
 
     /// Deletes what interrupted transfers have left long ago.
     pub fn remove_leftovers(&self) {
         for path in self.entries().map(|entry| entry.path()) {
             let belongs_to_parcel = match path.extension() {
-                Some(extension) => extension == "json" && path.with_extension("").is_file(),
+                Some(extension) => SIDE_FILES.iter().any(|own| extension == *own) && path.with_extension("").is_file(),
                 None => true,
             };
             if !belongs_to_parcel && age(&path) >= PART_AGE_MAX {
@@ -211,8 +236,7 @@ impl Parcels {
 
         // The last holder of the lock may have renamed or deleted the file since it was opened.
         let metadata = file.metadata()?;
-        let inode = std::os::unix::fs::MetadataExt::ino;
-        fs::metadata(&path).is_ok_and(|named| inode(&named) == inode(&metadata)).ok_or(ParcelError::Busy)?;
+        fs::metadata(&path).is_ok_and(|named| named.ino() == metadata.ino()).ok_or(ParcelError::Busy)?;
         Ok(Incoming { parcels: self.clone(), path, length: metadata.len(), file, is_resumable })
     }
 
@@ -233,10 +257,11 @@ impl Incoming {
     }
 
     /// Verifies that the bytes are this signed parcel, and keeps it. Otherwise they are deleted.
-    pub fn finish(mut self, parcel: Digest, label: &Label, chain: &Chain) -> Result<(), ParcelError> {
+    pub fn finish(mut self, parcel: Digest, label: &Label, chain: &Chain) -> Result<Parcel, ParcelError> {
         self.is_resumable = false;
-        verify(&mut self.file, parcel, label, chain)?;
-        Ok(self.commit(parcel, label)?)
+        let verified = verify(&mut self.file, parcel, label, chain)?;
+        self.commit(parcel, label)?;
+        Ok(verified)
     }
 
     /// Keeps the parcel. `verified` must be the result for the written bytes.

@@ -5,6 +5,7 @@
 
 mod acme;
 mod alerts;
+mod depot;
 mod failover;
 mod invitations;
 mod leave;

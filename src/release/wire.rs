@@ -8,7 +8,7 @@
 //! | [`Hello::Fetch`] | [`Reply::Parcel`], and the parcel's bytes from the offset to its end |
 //! | [`Hello::Give`] | [`Reply::Continue`]; the sender writes the bytes from that offset; [`Reply::Done`]. A balancer that has the parcel replies `Done` at once |
 //! | [`Hello::Chain`] | [`Reply::Chain`] |
-//! | [`Hello::Exchange`] | only between balancers: [`Holdings`] from the side that connects, and then from the other |
+//! | [`Hello::Exchange`] | only between balancers: [`Holdings`] from the side that connects; [`Reply::Done`] once they are durable; those of the other side |
 //!
 //! [`Reply::Refused`] can replace any reply. A balancer closes a session that it refuses. TCP keepalive finds a dead
 //! connection within a minute. Nothing that arrives is trusted: the receiver verifies each parcel and each chain.
@@ -80,7 +80,7 @@ pub enum Reply {
         /// The number of bytes that it has already.
         offset: u64,
     },
-    /// The balancer has verified the offered parcel, and has it on its disk.
+    /// The balancer has verified what was offered, and has it on its disk.
     Done,
     /// The lists of deployers.
     Chain {

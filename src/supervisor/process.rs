@@ -27,7 +27,6 @@ use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use environment::{BYTES_MAX as VARIABLES_BYTES_MAX, format as format_variables, parse as parse_variables};
 pub(crate) use family::kill_orphans;
 pub use helper::serve as serve_helper;
 pub use launcher::{Launcher, ReadProcesses, serve as serve_launcher};
@@ -37,6 +36,9 @@ use recipients::Scope;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use rustix::thread::{disable_transparent_huge_pages, transparent_huge_pages_are_disabled};
 use scrimp_config::args::EXIT_CONFIG;
+pub use scrimp_config::environment_file::{
+    BYTES_MAX as VARIABLES_BYTES_MAX, format as format_variables, parse as parse_variables,
+};
 use scrimp_model::Failure;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::name::{Port, ProgramName};

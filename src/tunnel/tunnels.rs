@@ -395,6 +395,11 @@ impl Tunnels {
         self.removals_known.cancel();
     }
 
+    /// Waits until [`Tunnels::set_removals_known`] has been called.
+    pub async fn wait_until_removals_known(&self) {
+        self.removals_known.cancelled().await;
+    }
+
     /// Closes all idle tunnel connections and rejects new ones, because a newer process has taken over. Connections in
     /// use stay open, and [`Tunnels::connected`] keeps its last value.
     pub fn close_spares(&self) {

@@ -190,6 +190,8 @@ fn paths_are_opened_in_one_place() {
         "supervisor/process/output.rs",
         // The node's own directories: for its state, for its admin socket, and that of the generated file.
         "sys/state_file.rs",
+        "depot/disk.rs",
+        "depot/parcels.rs",
         "admin/bind.rs",
         "generate/target.rs",
         "generate/nginx.rs",

@@ -8,12 +8,12 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow, ensure};
+use scrimp_config::dotenv::{self, Dotenv, Interpreted, RefusedLine, Variables};
 use scrimp_report::log;
 use scrimp_supervisor::process::{VARIABLES_BYTES_MAX, format_variables, parse_variables};
 use scrimp_sys::paths::is_descriptor;
 use scrimp_sys::text;
 
-use super::dotenv::{self, Dotenv, Interpreted, RefusedLine, Variables};
 use super::release::check_protected;
 
 /// The variables that a deploy is given.

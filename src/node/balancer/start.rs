@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use scrimp_acme::certificate_files::{Snapshot, Watcher};
 use scrimp_acme::{Https, secure_hosts};
@@ -24,13 +25,13 @@ use super::pools::Serving;
 use super::pools::{Verdict, WitnessedAddresses};
 use super::routing::{BackendFindings, Routing, TakenAliases, TakeoverChannels};
 use super::{
-    Balancer, Certificates, Tunnel, acme, alerts, external_proxy, failover, invitations, leave, open, probes,
+    Balancer, Certificates, Tunnel, acme, alerts, depot, external_proxy, failover, invitations, leave, open, probes,
     readiness, share_settings,
 };
-use crate::Node;
 use crate::upgrade::check::{CHECK_TIMEOUT, Obstacle};
 use crate::upgrade::sockets;
 use crate::upgrade::trial::Trials;
+use crate::{Node, tasks};
 
 impl Balancer {
     /// Starts a balancer. In an upgrade, it also takes over from the old process.
@@ -43,6 +44,7 @@ impl Balancer {
         //    between is noticed and reloaded.
         let certificate_files = Snapshot::take(&config.lb.proxy.certificates, &config.lb.proxy.backend_tls).await;
         let output = Output::prepare(&config)?;
+        let depot_thread = tasks::start_thread("depot").context("cannot start the thread for releases")?;
 
         // 2. Join the cluster. Start the list of removed backends before the pools, which must not use the offer of a
         //    removed backend.
@@ -84,10 +86,12 @@ impl Balancer {
         // 9. In an upgrade, take over as soon as this process can serve all that the old one does.
         startup.take_over(observers.takeover, &output, takeover_deadline).await?;
 
-        // 10. Start the alerts and the failover only now, because two processes of one balancer must not both run them.
+        // 10. Start the alerts, the failover and the depot only now, because two processes of one balancer must not
+        //     both run them.
         let Startup { mut node, mut sources, failover, pools } = startup;
         let alerts = alerts::start(&mut node, pools.clone(), &mut sources);
         failover::start(&mut node, &failover, pools, &mut sources);
+        sources.depot = Some(depot::start(&mut node, &depot_thread, tunnel.broker.reports()));
 
         // 11. Serve the admin API, which reads the reports of all other parts.
         sources.deploys = Some(deploys);

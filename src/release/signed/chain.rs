@@ -199,6 +199,12 @@ impl Chain {
         Ok(is_newer)
     }
 
+    /// Whether a parcel that was verified with this `signature` and an earlier chain is still valid.
+    #[must_use]
+    pub fn still_accepts(&self, signature: &Signature, parcel: Digest) -> bool {
+        self.signer_of(signature, parcel).is_ok()
+    }
+
     /// Returns the form for files and messages.
     #[must_use]
     pub fn stored(&self) -> StoredChain {

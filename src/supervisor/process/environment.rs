@@ -1,4 +1,4 @@
-//! Reads the file in `program.environment-file`, and defines the format in which a site stores its variables.
+//! Reads the file in `program.environment-file`.
 //!
 //! The file is read as the program's user if possible, and otherwise as root. The program's user could abuse the latter
 //! by replacing the file with a link to another secret. So root reads it only if no other user can change its path.
@@ -8,6 +8,7 @@ use std::io;
 use std::path::Path;
 
 use rustix::fs::{Mode, OFlags};
+use scrimp_config::environment_file::{BYTES_MAX, assignments, parse, seems_to_have_comment};
 use scrimp_report::log;
 use scrimp_sys::permissions::{Untrusted, changeable_part};
 use scrimp_sys::text;
@@ -15,13 +16,6 @@ use scrimp_sys::text;
 use super::CommandError;
 use super::account::Account;
 use super::helper::Task;
-
-/// Maximum size of an environment file. This is also Linux's limit for a single variable (`MAX_ARG_STRLEN`).
-pub const BYTES_MAX: u64 = 128 * 1024;
-
-/// The end of a line whose value is a JSON string. Only a value with a line break is stored in this way. A launcher of
-/// version 0.10.0 refuses such a line, because it does not end with its quote, and so never passes on a wrong value.
-const JSON_SUFFIX: &str = " # JSON";
 
 /// What happens to a file that [`parse`] accepts, but in which a lone carriage return hides a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,65 +103,9 @@ fn read_regular(path: &Path) -> io::Result<String> {
     text::read_verbatim(file, BYTES_MAX)
 }
 
-/// Parses `NAME=value` lines.
-///
-/// # Errors
-/// The number of the first invalid line, counted from 1.
-pub fn parse(text: &str) -> Result<Vec<(String, String)>, usize> {
-    assignments(text).map(|(line, number)| variable(line).ok_or(number)).collect()
-}
-
-/// Returns the lines that are neither blank nor a comment, with their numbers.
-fn assignments(text: &str) -> impl Iterator<Item = (&str, usize)> {
-    text.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with('#'))
-}
-
-/// Returns whether a value has a `#` outside of its quotes, at which a `.env` would begin a comment.
-fn seems_to_have_comment(assignment: &str) -> bool {
-    let value = assignment.split_once('=').map_or("", |(_, value)| value);
-    let unquoted = match value.trim_start().split_at_checked(1) {
-        Some(("\"", _)) if value.ends_with(JSON_SUFFIX) => "",
-        Some((quote @ ("\"" | "'"), rest)) => rest.split_once(quote).map_or("", |(_, after)| after),
-        _ => value,
-    };
-    unquoted.contains(" #") || unquoted.contains("\t#")
-}
-
-/// Returns the lines from which [`parse`] reads exactly these variables.
-pub fn format<'v>(variables: impl IntoIterator<Item = (&'v str, &'v str)>) -> String {
-    variables.into_iter().map(|(name, value)| format_line(name, value)).collect()
-}
-
-fn format_line(name: &str, value: &str) -> String {
-    let is_plain = value.chars().all(|c| c.is_ascii_alphanumeric() || "+,-./:=@_".contains(c));
-    if is_plain {
-        format!("{name}={value}\n")
-    } else if value.contains(['\n', '\r']) {
-        format!("{name}={}{JSON_SUFFIX}\n", serde_json::Value::from(value))
-    } else {
-        format!("{name}='{value}'\n")
-    }
-}
-
-/// Parses one line `NAME=value`, with an optional `export` and quotes. Returns `None` if it is invalid.
-fn variable(line: &str) -> Option<(String, String)> {
-    let (name, value) = line.trim_prefix("export ").split_once('=')?;
-    let name = name.trim().trim_prefix("export\t").trim_start();
-    let value = value.trim();
-
-    let value = match value.chars().next() {
-        Some('"') if let Some(json) = value.strip_suffix(JSON_SUFFIX) => serde_json::from_str(json).ok()?,
-        Some(quote @ ('"' | '\'')) => value[1..].strip_suffix(quote)?.to_owned(),
-        _ => value.to_owned(),
-    };
-
-    let is_name =
-        name.starts_with(|c: char| !c.is_ascii_digit()) && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-    (is_name && !value.contains('\0')).then(|| (name.to_owned(), value))
-}
-
 #[cfg(test)]
 mod tests {
+    use scrimp_config::environment_file::format;
     use scrimp_model::testing::{Growth, check_text};
 
     use super::*;

@@ -5,8 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use dotenv::{EnvLoader, EnvSequence, Error, ParseErrorKind};
-use scrimp_supervisor::process::{VARIABLES_BYTES_MAX, parse_variables};
+use ::dotenv::{EnvLoader, EnvSequence, Error, ParseErrorKind};
+
+use crate::environment_file::{BYTES_MAX as VARIABLES_BYTES_MAX, parse as parse_variables};
 
 /// Maximum number of references in one value. The library expands nested references by recursion.
 const REFERENCES_MAX: usize = 100;
@@ -15,29 +16,32 @@ const REFERENCES_MAX: usize = 100;
 const PEM_START: &str = "-----BEGIN ";
 
 /// The values of variables, by name.
-pub(super) type Variables = BTreeMap<String, String>;
+pub type Variables = BTreeMap<String, String>;
 
 /// The content of a `.env` file.
 #[derive(Debug, Default)]
-pub(super) struct Dotenv {
-    pub(super) variables: Variables,
+pub struct Dotenv {
+    /// All variables.
+    pub variables: Variables,
     /// The variables whose value is not the text that their line shows, in the order of the file.
-    pub(super) interpreted: Vec<Interpreted>,
+    pub interpreted: Vec<Interpreted>,
 }
 
 /// An assignment in which a comment, a reference or an escape has taken effect.
 #[derive(Debug)]
-pub(super) struct Interpreted {
-    pub(super) name: String,
+pub struct Interpreted {
+    /// The variable.
+    pub name: String,
     /// The number of its first line.
-    pub(super) line: usize,
+    pub line: usize,
     /// The value that an `environment-file` would give, or `None` if it would refuse the line.
-    pub(super) literal: Option<String>,
+    pub literal: Option<String>,
 }
 
 /// Why an assignment is refused. No message shows a part of it, because it may be a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refusal {
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum Refusal {
     #[error("expected NAME=value, with only letters, digits and _ in the name, and no digit first")]
     NoAssignment,
     #[error("the line has a zero byte: save the file with the encoding UTF-8")]
@@ -68,17 +72,18 @@ pub(super) enum Refusal {
 
 /// A refusal, with the line on which its assignment begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct RefusedLine {
+pub struct RefusedLine {
     /// The number of the line, counted from 1.
-    pub(super) number: usize,
-    pub(super) refusal: Refusal,
+    pub number: usize,
+    /// The reason.
+    pub refusal: Refusal,
 }
 
 /// Parses a `.env` file. A reference sees only the variables of earlier lines, and not those of this process.
 ///
 /// # Errors
 /// The first assignment that is invalid or ambiguous.
-pub(super) fn parse(text: &str) -> Result<Dotenv, RefusedLine> {
+pub fn parse(text: &str) -> Result<Dotenv, RefusedLine> {
     let mut dotenv = Dotenv::default();
     let mut bytes = 0;
     let mut lines = text.lines().zip(1..);

@@ -1,7 +1,7 @@
 use proptest::prelude::*;
-use scrimp_supervisor::process::format_variables;
 
 use super::*;
+use crate::environment_file::format as format_variables;
 
 /// Returns the value of `A` in a text that follows the line `B=b`.
 fn value(text: &str) -> Result<String, Refusal> {
