@@ -72,7 +72,7 @@ impl Job {
             }
         };
         match self.read(upload).await? {
-            Request::Ask { site, machines } => self.ask(site, machines.as_ref()),
+            Request::Ask { site, machines } => self.ask(site.as_ref(), machines.as_ref()),
             Request::Deploy { code, variables, watch } => self.deploy(code, variables, watch).await,
             Request::Env { variables, watch } => {
                 let digest = self.store_variables(&variables).await?;
@@ -115,15 +115,15 @@ impl Job {
         .await
     }
 
-    fn ask(&self, site: Option<SiteName>, machines: Option<&Selector>) -> Result<ReleaseReply, Failure> {
-        if let (Some(site), Some(refusal)) = (&site, machines.and_then(|machines| self.check_machines(machines))) {
+    fn ask(&self, site: Option<&SiteName>, machines: Option<&Selector>) -> Result<ReleaseReply, Failure> {
+        if let (Some(site), Some(refusal)) = (site, machines.and_then(|machines| self.check_machines(machines))) {
             let outcome = Outcome::Refused(refusal);
             return Ok(ReleaseReply::Ended { site: site.clone(), outcome, differing_variables: Vec::new() });
         }
 
         let chain = self.chain()?;
         let state = self.depot.state.lock();
-        let record = site.as_ref().and_then(|site| state.balancer.records().get(site));
+        let record = site.and_then(|site| state.balancer.records().get(site));
         let is_released = record.is_some_and(|sealed| sealed.record().current().is_some());
         let keeps = if site.is_some() { BTreeSet::new() } else { state.balancer.parcels() };
         signed::reply(&chain, is_released, &keeps).map(ReleaseReply::Asked).map_err(|error| error.to_string().into())
