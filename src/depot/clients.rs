@@ -74,7 +74,7 @@ async fn serve_one(depot: &Depot, client: ReleaseClient, slot: Slot) -> Result<(
     let has_key = pass.origin == Origin::ClusterKey;
     let hello = timeout(STALL_MAX, receive(&mut stream, wire::HELLO_BYTES_MAX)).await??;
     if !has_key {
-        // The node may have been removed while this balancer was stopped.
+        // The node may have been removed while this balancer was stopped. The yield lets the caller check that.
         timeout(STALL_MAX, depot.gossip.tunnels.wait_until_removals_known()).await?;
         tokio::task::yield_now().await;
     }

@@ -313,6 +313,8 @@ impl Drop for Incoming {
         if !self.is_resumable || self.length == 0 {
             let _ = fs::remove_file(&self.path);
         }
+        // A child process that is just starting has a copy of the descriptor, and would keep the lock.
+        let _ = self.file.unlock();
     }
 }
 
