@@ -117,7 +117,7 @@ impl Fetch<'_> {
         // The site comes from the job, so a parcel that is signed for another one is refused.
         let label = Label { site: self.site.clone(), signature };
         let chain = self.context.deployers.chain().map_err(io::Error::other)?;
-        Ok(blocking(move || incoming.finish(parcel, &label, &chain)).await?)
+        Ok(blocking(move || incoming.finish(parcel, &label, &chain)).await.map(drop)?)
     }
 }
 

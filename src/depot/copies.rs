@@ -1,22 +1,24 @@
 //! Decides where the copies of releases go, where missing ones come from, and when they are deleted.
 //!
-//! Each place that keeps copies takes part in [`catch_up`], [`share`] and [`recover_one`].
+//! The places that keep copies are the other balancers and the seed stores.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::{join, join_all, try_join_all};
 use scrimp_model::Failure;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::name::SiteName;
 use scrimp_release::digest::Digest;
 use scrimp_release::rollout::{Machine, Record, Sealed};
 use scrimp_sys::watch::Watched as _;
+use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use crate::disk::Saved;
 use crate::state::Trouble;
+use crate::stores::Found;
 use crate::{Depot, blocking, peers};
 
 /// Longest time that a command waits for the start of the balancer.
@@ -37,7 +39,8 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(1800);
 /// Asks for the newest records and lists, before a command. A place that does not respond only delays it.
 pub(crate) async fn catch_up(depot: &Depot) {
     // The list of removed backends is known once the balancer has looked for the other balancers and the stores.
-    let _ = timeout(START_TIMEOUT, depot.gossip.tunnels.wait_until_removals_known()).await;
+    let is_started = join(depot.gossip.tunnels.wait_until_removals_known(), depot.stores.wait_until_tried());
+    let _ = timeout(START_TIMEOUT, is_started).await;
 
     let (peers, saved) = (peers::of(&depot.gossip.roster.get()), depot.saved.get());
     let exchanges = peers.keys().map(|peer| peers::exchange(depot, peer, saved.holdings()));
@@ -47,7 +50,20 @@ pub(crate) async fn catch_up(depot: &Depot) {
 /// Brings these parcels, the saved records and the lists to each place. The error names the place and the fix.
 pub(crate) async fn share(depot: &Depot, parcels: &[Digest]) -> Result<(), Failure> {
     let peers = peers::of(&depot.gossip.roster.get());
-    try_join_all(peers.keys().map(|peer| peers::share(depot, peer, parcels))).await.map(drop)
+    let to_peers = try_join_all(peers.keys().map(|peer| peers::share(depot, peer, parcels)));
+
+    // A failure of one kind of place must not keep a committed record from the other.
+    let (of_peers, of_stores) = join(to_peers, depot.stores.share(parcels)).await;
+    of_peers.and(of_stores)
+}
+
+/// Merges what is found in the seed stores.
+pub(crate) async fn follow_stores(depot: &Depot, mut found: mpsc::Receiver<Found>) {
+    while let Some(Found { copies, merged }) = found.recv().await {
+        if depot.save(|state| copies.iter().for_each(|holdings| state.merge(holdings))).await.is_ok() {
+            let _ = merged.send(());
+        }
+    }
 }
 
 /// Gets a parcel from the first place that has it. The last resort is one of the `holders`, whose copy arrives later.
@@ -56,6 +72,14 @@ async fn recover_one(depot: &Depot, parcel: Digest, site: &SiteName, holders: &[
         match peers::fetch(depot, peer, parcel, site).await {
             Ok(()) => return,
             Err(error) => debug!("cannot get a release of {site} from {peer}: {error}"),
+        }
+    }
+
+    if let Some(chain) = depot.saved.get().chain.as_deref() {
+        match depot.stores.recover(parcel, chain).await {
+            Ok(true) => return drop(depot.admit(parcel, None).await),
+            Ok(false) => {}
+            Err(failure) => debug!("{failure}"),
         }
     }
 

@@ -71,6 +71,7 @@ async fn save(depot: &Depot, mut disk: Disk, new: Saved) -> (Disk, Result<(), Fa
     .await;
 
     depot.saved.send_if_new(Arc::new(saved));
+    depot.publish();
     if result.is_ok() {
         depot.update(|state| state.set_trouble(Trouble::Disk, None));
     }

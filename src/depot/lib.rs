@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `commands` | `scrimp publish` and `scrimp rollback` |
 //! | `clients`, `slots` | the connections of appliers and other balancers, and their limits |
-//! | `copies`, `peers` | bring records and parcels to the other balancers, and recover what this one lacks |
+//! | `copies`, `peers`, [`stores`] | bring records and parcels to the other balancers and the seed stores, and recover what this one lacks |
 //! | `transfer` | messages and parcels on a connection |
 //! | `facts`, `contents` | what the site file and the variables of a release mean for a rollout |
 //! | `disk`, [`parcels`] | the files |
@@ -42,6 +42,7 @@ use scrimp_model::Failure;
 use scrimp_release::digest::Digest;
 use scrimp_release::rollout::Machine;
 use scrimp_release::wire::Holdings;
+use scrimp_replication::store::Locations;
 use scrimp_report::UseReport;
 use scrimp_report::releases::DepotHandle;
 use scrimp_sys::watch::Watched as _;
@@ -53,6 +54,7 @@ use self::contents::Contents;
 use self::disk::{Disk, Saved};
 use self::parcels::{Parcel, Parcels};
 use self::state::{State, Trouble};
+use self::stores::{Found, Stores};
 
 /// Capacity of the channel for commands.
 const REQUESTS_MAX: usize = 16;
@@ -62,8 +64,8 @@ const REQUESTS_MAX: usize = 16;
 pub struct Inputs {
     /// The members, the keys and the connections.
     pub gossip: Arc<Gossip>,
-    /// The directory for all files. It is created at the first write.
-    pub directory: PathBuf,
+    /// The state directory and the seed stores. The depot creates its own directory there at the first write.
+    pub locations: Locations,
     /// The path [`DEPLOYERS_FILE`], except in tests.
     pub deployers_file: PathBuf,
     /// The internal applications that nodes use.
@@ -76,6 +78,7 @@ struct Depot {
     deployers_file: PathBuf,
     uses: watch::Receiver<Arc<Vec<UseReport>>>,
     parcels: Parcels,
+    stores: Stores,
     state: Mutex<State>,
     /// Wakes the driver.
     changed: Notify,
@@ -93,16 +96,20 @@ pub fn start(inputs: Inputs) -> (DepotHandle, impl Future<Output = ()> + Send + 
     let (report_tx, report) = watch::channel(Arc::default());
 
     let run = async move {
-        let (disk, saved) = Disk::open(inputs.directory.clone()).await;
-        let depot = Arc::new(Depot::new(inputs, saved));
+        let (disk, saved) = Disk::open(directory_of(&inputs.locations)).await;
+        let (found, found_rx) = mpsc::channel(1);
+        let depot = Arc::new(Depot::new(inputs, saved, found));
         depot.read_deployers().await;
         depot.load_parcels().await;
+        depot.publish();
 
         tokio::join!(
             driver::run(&depot, disk, report_tx),
             clients::serve(&depot),
             commands::serve(&depot, requests_rx),
             peers::follow(&depot),
+            depot.stores.run(),
+            copies::follow_stores(&depot, found_rx),
             copies::recover(&depot),
             copies::prune(&depot),
         );
@@ -110,11 +117,21 @@ pub fn start(inputs: Inputs) -> (DepotHandle, impl Future<Output = ()> + Send + 
     (DepotHandle { requests, report }, run)
 }
 
+fn directory_of(locations: &Locations) -> PathBuf {
+    locations.state.file("releases").path().to_owned()
+}
+
 impl Depot {
-    fn new(Inputs { gossip, directory, deployers_file, uses }: Inputs, saved: Saved) -> Self {
+    fn new(
+        Inputs { gossip, locations, deployers_file, uses }: Inputs,
+        saved: Saved,
+        found: mpsc::Sender<Found>,
+    ) -> Self {
+        let parcels = Parcels::new(directory_of(&locations).join("parcels"));
         Self {
             state: Mutex::new(State::new(&gossip.credentials.get(), &saved)),
-            parcels: Parcels::new(directory.join("parcels")),
+            stores: Stores::new(locations, gossip.credentials.subscribe(), parcels.clone(), found),
+            parcels,
             changed: Notify::new(),
             saved: watch::Sender::new(Arc::new(saved)),
             missing: watch::Sender::default(),
@@ -145,6 +162,11 @@ impl Depot {
     /// Takes the newer records and lists from a source that has the cluster key, and waits until they are durable.
     async fn merge(&self, holdings: &Holdings) -> Result<(), Failure> {
         self.save(|state| state.merge(holdings)).await
+    }
+
+    /// Offers all that is saved to the seed stores.
+    fn publish(&self) {
+        self.stores.publish(self.saved.get().holdings());
     }
 
     /// Reads the machine's file of deployers, which `scrimp init` or `scrimp join` can write at any time.

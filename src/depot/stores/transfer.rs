@@ -124,7 +124,7 @@ impl<'a> Transfer<'a> {
         }
 
         let chain = chain.clone();
-        on_disk(move || incoming.finish(parcel, &label, &chain)).await.map(|()| true)
+        on_disk(move || incoming.finish(parcel, &label, &chain)).await.map(|_| true)
     }
 
     async fn read(&self, index: u32) -> Result<Option<Vec<u8>>, Failure> {

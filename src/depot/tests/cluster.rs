@@ -12,6 +12,7 @@ use scrimp_release::rollout::{Applier, ApplierAction, Installed, Job, JobResult,
 use scrimp_release::selector::Identity;
 use scrimp_release::wire::{self, Hello, Reply, ToApplier, ToBalancer};
 use scrimp_report::releases::{ReleaseAction, ReleaseReply, ReleaseRequest, Upload};
+use scrimp_sys::state_file::StateDirectory;
 use scrimp_tunnel::ReleaseStream;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{sleep, timeout};
@@ -57,7 +58,7 @@ struct Balancer {
 impl Balancer {
     /// Starts a balancer. It has a file of deployers only with a `chain`.
     fn start(name: &str, chain: Option<&Chain>) -> Self {
-        let (name, directory) = (name.parse().unwrap(), TempDir::new().unwrap());
+        let (name, directory) = (name.parse::<NodeName>().unwrap(), TempDir::new().unwrap());
         let deployers_file = directory.path().join("deployers");
         if let Some(chain) = chain {
             Trust::of(chain.clone()).write(&deployers_file).unwrap();
@@ -65,9 +66,10 @@ impl Balancer {
 
         let gossip = node(&name, None);
         gossip.tunnels.set_removals_known();
-        let (gossip_of_depot, uses) = (Arc::clone(&gossip), watch::channel(Arc::default()).1);
-        let inputs =
-            Inputs { gossip: gossip_of_depot, directory: directory.path().join("state"), deployers_file, uses };
+        let state = StateDirectory { path: directory.path().to_owned(), prefix: "lb".to_owned() };
+        let locations = Locations { state, seeds: Vec::new(), cluster: "default".parse().unwrap(), node: name.clone() };
+        let uses = watch::channel(Arc::default()).1;
+        let inputs = Inputs { gossip: Arc::clone(&gossip), locations, deployers_file, uses };
         let (depot, task) = start(inputs);
         tokio::spawn(task);
         Self { name, gossip, depot, directory }
@@ -111,7 +113,7 @@ impl Balancer {
     }
 
     fn parcels(&self) -> Parcels {
-        Parcels::new(self.directory.path().join("state/parcels"))
+        Parcels::new(self.directory.path().join("lb.releases/parcels"))
     }
 
     fn current(&self) -> Option<u64> {
@@ -244,6 +246,6 @@ async fn only_one_of_two_simultaneous_lists_comes_into_force() {
     assert_eq!(results.iter().filter(|result| matches!(result, Ok(Ok(_)))).count(), 1, "{results:?}");
 
     let [one, other] =
-        balancers.each_ref().map(|it| fs::read(it.directory.path().join("state/deployers.chain")).unwrap());
+        balancers.each_ref().map(|it| fs::read(it.directory.path().join("lb.releases/deployers.chain")).unwrap());
     assert_eq!(one, other);
 }

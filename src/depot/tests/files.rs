@@ -94,3 +94,10 @@ async fn next_process_waits_for_the_directory() {
     drop(old);
     assert_eq!(Disk::open(directory).await.1, new);
 }
+
+#[test]
+fn format_of_the_depot() {
+    use scrimp_release::wire::{Hello, Reply, ToApplier, ToBalancer};
+    type All = (Vec<Hello>, Vec<Reply>, Vec<ToApplier>, Vec<ToBalancer>, Holdings, Label);
+    assert_eq!(scrimp_model::testing::check_json::<All>("depot.json").4.records[0].record().generation, 2);
+}

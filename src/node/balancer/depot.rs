@@ -13,7 +13,7 @@ use crate::{Node, until_closed};
 pub(super) fn start(node: &mut Node, thread: &Handle, uses: watch::Receiver<Arc<Vec<UseReport>>>) -> DepotHandle {
     let (handle, task) = scrimp_depot::start(scrimp_depot::Inputs {
         gossip: Arc::clone(&node.gossip),
-        directory: node.config.state.file("releases").path().to_owned(),
+        locations: node.locations(),
         deployers_file: scrimp_depot::DEPLOYERS_FILE.into(),
         uses,
     });
