@@ -154,12 +154,6 @@ impl Parcels {
         verify(&mut file, parcel, &label, chain)
     }
 
-    /// Returns the number of bytes from which a transfer of the parcel would resume.
-    #[must_use]
-    pub fn received(&self, parcel: Digest) -> u64 {
-        fs::metadata(self.path(parcel).with_extension("part")).map_or(0, |part| part.len())
-    }
-
     /// Begins or resumes the transfer of a parcel with `size` bytes. Write those from [`Incoming::offset`] on, and call
     /// [`Incoming::finish`].
     pub fn receive(&self, parcel: Digest, size: u64) -> Result<Incoming, ParcelError> {
