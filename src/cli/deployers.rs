@@ -68,12 +68,16 @@ pub(crate) async fn existing_chain(config: &Config, keys: &Deployers) -> anyhow:
     Ok(chain)
 }
 
-/// Makes the first list of the cluster whose key is in `/etc/scrimp`.
-pub(crate) fn found_here(keys: Deployers) -> Result<Chain, ExitReason> {
+/// Gives a configured balancer the result of [`existing_chain`], or else a first list with these keys.
+pub(crate) async fn begin(existing: Option<Chain>, keys: Deployers) -> Result<(), ExitReason> {
     let config = setup::load(&args::Common::default(), None, Purpose::Inspect)?;
     let credentials = credentials(&config)?;
     let key = credentials.cluster_keys.first().context("only a balancer can make the first list of deployers")?;
-    Ok(found(keys, key, &config.cluster.name))
+
+    let chain = existing.unwrap_or_else(|| found(keys, key, &config.cluster.name));
+    let installed = install(&Trust::of(chain)).await;
+    search::notify_own_balancer(&config, &credentials).await;
+    installed
 }
 
 /// Makes a cluster's first list. It depends only on the arguments. So balancers that start at once from the same user
@@ -140,7 +144,7 @@ pub(crate) async fn follow(anchor: Digest, welcome: &Welcome) -> Result<(), Exit
 }
 
 /// Writes the file, prints the fingerprints, and starts the service that applies releases.
-pub(crate) async fn install(trust: &Trust) -> Result<(), ExitReason> {
+async fn install(trust: &Trust) -> Result<(), ExitReason> {
     trust.write(Path::new(FILE)).map_err(anyhow::Error::new)?;
     match trust.chain() {
         Some(chain) => {

@@ -5,7 +5,6 @@ use std::path::Path;
 use anyhow::anyhow;
 use scrimp_config::{Config, ETC, KeyFile, Machine, Purpose, SiteFile, args};
 use scrimp_model::member::Role;
-use scrimp_trust::Trust;
 
 use super::setup::{self, Setup, ports, program, services};
 use super::{ExitReason, deployers, print};
@@ -38,8 +37,7 @@ pub(super) async fn run(args: &args::Init) -> Result<(), ExitReason> {
     setup.is_first = true;
 
     if let Some(keys) = keys {
-        let chain = chain.map_or_else(|| deployers::found_here(keys), Ok)?;
-        deployers::install(&Trust::of(chain)).await?;
+        deployers::begin(chain, keys).await?;
     } else if Path::new(scrimp_trust::FILE).exists() {
         services::start_applier().await?;
     }

@@ -1,6 +1,7 @@
 //! `scrimp invite`: prints an invitation with which new machines join the cluster, and lists and revokes invitations.
 
 use std::io::IsTerminal as _;
+use std::path::Path;
 
 use anyhow::anyhow;
 use scrimp_config::{KeyFile, args};
@@ -40,6 +41,12 @@ pub(super) async fn run(args: &args::Invite) -> Result<(), ExitReason> {
     let may_claim_any_domain = permissions.map_or(is_new_backend, |permissions| permissions.domains.is_none());
     if may_claim_any_domain {
         log::print_error("The machine may claim any domain, and get its requests. --domain DOMAIN limits that.");
+    }
+
+    if args.reusable.is_some() && invitation.anchor().is_none() && Path::new(scrimp_trust::FILE).exists() {
+        log::print_error(
+            "The invitation names no deployers, so its machines take no release. --deployers FILE adds them.",
+        );
     }
 
     // For the renewal of a backend's key, print the invitation without the `scrimp join` command. The user should paste

@@ -14,7 +14,7 @@ use scrimp_release::rollout::{Machine, Record, Sealed};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
-use tracing::debug;
+use tracing::{debug, warn};
 
 use crate::disk::Saved;
 use crate::state::Trouble;
@@ -77,9 +77,9 @@ async fn recover_one(depot: &Depot, parcel: Digest, site: &SiteName, holders: &[
 
     if let Some(chain) = depot.saved.get().chain.as_deref() {
         match depot.stores.recover(parcel, chain).await {
-            Ok(true) => return drop(depot.admit(parcel, None).await),
-            Ok(false) => {}
-            Err(failure) => debug!("{failure}"),
+            Ok(Some(verified)) => return drop(depot.admit(parcel, Some(verified)).await),
+            Ok(None) => {}
+            Err(failure) => warn!("{failure}"),
         }
     }
 

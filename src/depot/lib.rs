@@ -100,6 +100,8 @@ pub fn start(inputs: Inputs) -> (DepotHandle, impl Future<Output = ()> + Send + 
         let (found, found_rx) = mpsc::channel(1);
         let depot = Arc::new(Depot::new(inputs, saved, found));
         depot.read_deployers().await;
+        // An invitation must not lack the deployers while the parcels are read.
+        depot.announce_anchor();
         depot.load_parcels().await;
         depot.publish();
 
@@ -164,9 +166,15 @@ impl Depot {
         self.save(|state| state.merge(holdings)).await
     }
 
-    /// Offers all that is saved to the seed stores.
+    /// Offers all that is saved to the seed stores, and the newest list of deployers to new machines.
     fn publish(&self) {
         self.stores.publish(self.saved.get().holdings());
+        self.announce_anchor();
+    }
+
+    fn announce_anchor(&self) {
+        let anchor = self.state.lock().chain.as_ref().map(|chain| chain.anchor().0);
+        self.gossip.inviter.set_anchor(anchor);
     }
 
     /// Reads the machine's file of deployers, which `scrimp init` or `scrimp join` can write at any time.

@@ -15,10 +15,13 @@ mod sweep;
 mod tests;
 mod transfer;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use scrimp_model::Failure;
+use scrimp_model::backoff::Backoff;
 use scrimp_model::key::ClusterKey;
 use scrimp_model::name::ClusterName;
 use scrimp_model::pass::Credentials;
@@ -33,10 +36,13 @@ use tokio::task::JoinSet;
 
 pub use self::document::{Contents, read};
 use self::transfer::Transfer;
-use crate::parcels::Parcels;
+use crate::parcels::{Parcel, Parcels};
 
 /// Maximum number of chunks that are in memory at a time.
 const CHUNKS_MAX: usize = 2;
+
+/// The delays between the searches for a parcel that no store has.
+const MISS_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_hours(6));
 
 /// What a store has, for the depot to merge.
 #[derive(Debug)]
@@ -63,6 +69,18 @@ struct Shared {
     states: StoreStates<u64>,
     /// Has a permit for each chunk in memory.
     memory: Semaphore,
+    /// The recorded parcels that no store has had.
+    misses: Mutex<BTreeMap<Digest, Miss>>,
+}
+
+/// The last search for a parcel that no store has had.
+#[derive(Debug, Clone)]
+struct Miss {
+    /// The cluster keys at that time. Another one may find the parcel.
+    keys: Vec<ClusterKey>,
+    /// The number of earlier searches.
+    count: u32,
+    retry_at: Instant,
 }
 
 /// This balancer's holdings.
@@ -84,9 +102,9 @@ impl Stores {
     ) -> Self {
         let urls = locations.seeds.iter().filter_map(|url| url.parse().ok());
         let urls = urls.filter(|url| SeedStore::open(url, &locations.cluster).keeps_objects()).collect();
-        let (own, states) = Default::default();
+        let (own, states, misses) = Default::default();
         let memory = Semaphore::new(CHUNKS_MAX);
-        Self(Arc::new(Shared { locations, urls, credentials, parcels, found, own, states, memory }))
+        Self(Arc::new(Shared { locations, urls, credentials, parcels, found, own, states, memory, misses }))
     }
 
     /// Returns the task that reads the stores, and keeps them up to date. It panics if one of its subtasks does.
@@ -123,12 +141,6 @@ impl Stores {
         let _ = self.0.states.subscribe().wait_for(|states| states.iter().all(has_tried)).await;
     }
 
-    /// Whether each store has been read since the start.
-    #[must_use]
-    pub fn are_read(&self) -> bool {
-        self.0.states.get().iter().all(|state| state.first_read == FirstRead::Done)
-    }
-
     /// Waits until each store has what was last published.
     ///
     /// # Errors
@@ -163,24 +175,40 @@ impl Stores {
         Ok(())
     }
 
-    /// Gets a parcel from the first store that has it, and verifies it. Returns false if none has it. After an
-    /// interruption, the next call resumes.
+    /// Gets a parcel from the first store that has it, and verifies it. After an interruption, the next call resumes.
+    ///
+    /// Returns `None` if no store has it. Stores charge for each request, so they are then not asked again for a while.
     ///
     /// # Errors
     /// If no store has delivered the parcel, and one of them has failed.
-    pub async fn recover(&self, parcel: Digest, chain: &Chain) -> Result<bool, Failure> {
-        let mut result = Ok(false);
+    pub async fn recover(&self, parcel: Digest, chain: &Chain) -> Result<Option<Parcel>, Failure> {
+        let keys = self.keys();
+        let miss = self.0.misses.lock().remove(&parcel).filter(|miss| miss.keys == keys);
+        let now = Instant::now();
+        if let Some(miss) = miss.as_ref().filter(|miss| now < miss.retry_at) {
+            self.0.misses.lock().insert(parcel, miss.clone());
+            return Ok(None);
+        }
+
+        let mut failed = None;
         for url in &self.0.urls {
             let store = self.open(url);
-            for key in self.keys() {
-                match Transfer::new(self, &store, &key, parcel).download(chain).await {
-                    Ok(true) => return Ok(true),
-                    Ok(false) => {}
-                    Err(failure) => result = Err(failure.context(format!("cannot get a release from {url}"))),
+            for key in &keys {
+                match Transfer::new(self, &store, key, parcel).download(chain).await {
+                    Ok(Some(verified)) => return Ok(Some(verified)),
+                    Ok(None) => {}
+                    Err(failure) => failed = Some(failure.context(format!("cannot get a release from {url}"))),
                 }
             }
         }
-        result
+        failed.map_or(Ok(()), Err)?;
+
+        let count = miss.map_or(0, |miss| miss.count.saturating_add(1));
+        let recorded = self.recorded();
+        let mut misses = self.0.misses.lock();
+        misses.insert(parcel, Miss { keys, count, retry_at: now + MISS_BACKOFF.delay(count) });
+        misses.retain(|parcel, _| recorded.contains(parcel));
+        Ok(None)
     }
 
     /// Has the depot merge the copies from a store.

@@ -122,6 +122,20 @@ pub(super) async fn complete(trust: &mut Trust, addresses: &[SocketAddr], creden
     false
 }
 
+/// Makes a balancer that runs on this machine read the file of deployers, as it does for a connection while it has none.
+pub(super) async fn notify_own_balancer(config: &Config, credentials: &Credentials) {
+    let status = setup::client(Role::Balancer).status().await;
+    if let Some(advertised) = status.ok().and_then(|status| status.node.address?.parse().ok()) {
+        ask_all(&[own_address(config, advertised)], credentials).join_all().await;
+    }
+}
+
+/// Returns the address at which this machine reaches its own node. Behind NAT, the advertised one may not work.
+fn own_address(config: &Config, advertised: SocketAddr) -> SocketAddr {
+    let bind = config.node.bind.ip();
+    SocketAddr::new(if bind.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { bind }, advertised.port())
+}
+
 fn seed_urls(config: &Config) -> Vec<SeedUrl> {
     config.cluster.seed_urls().filter_map(|url| url.parse().ok()).collect()
 }
@@ -135,12 +149,8 @@ async fn known_balancers(config: &Config) -> Vec<(SocketAddr, String)> {
     for node in [Role::Balancer, Role::Backend].map(setup::client) {
         let (Ok(status), Ok(view)) = (node.status().await, node.members().await) else { continue };
         let entry = |member: MemberView| {
-            let mut address: SocketAddr = member.address.parse().ok()?;
-            // Behind NAT, a machine may not reach its own public address.
-            if member.id == status.node.id {
-                let bind = config.node.bind.ip();
-                address.set_ip(if bind.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { bind });
-            }
+            let advertised = member.address.parse().ok()?;
+            let address = if member.id == status.node.id { own_address(config, advertised) } else { advertised };
             Some((address, member.name.unwrap_or(member.id)))
         };
         return view.members.into_iter().filter(is_balancer).filter_map(entry).collect();

@@ -131,7 +131,7 @@ impl Cluster {
     async fn has(&self, parcel: Digest, key: ClusterKey) -> bool {
         let stores = self.balancer("reader", &[key]).await;
         stores.0.parcels.remove(parcel);
-        stores.recover(parcel, &self.chain).await.unwrap()
+        stores.recover(parcel, &self.chain).await.unwrap().is_some()
     }
 }
 
@@ -205,7 +205,7 @@ async fn new_balancer_gets_everything_back_and_the_store_shows_nothing() {
     assert!(second.recover(parcel, &cluster.chain).await.unwrap_err().to_string().contains("damaged"));
     fs::write(&chunks[2], intact).unwrap();
     fs::remove_file(&chunks[1]).unwrap();
-    assert_eq!(second.recover(parcel, &cluster.chain).await, Ok(true));
+    assert!(second.recover(parcel, &cluster.chain).await.unwrap().is_some());
 
     sweep(&second).await;
     assert_eq!(cluster.objects("parcels"), chunks);

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Stores;
 use super::cipher::{Cipher, FileId, TAG_BYTES, file_id};
-use crate::parcels::{Label, ParcelError, Stored};
+use crate::parcels::{Label, Parcel, ParcelError, Stored};
 
 /// The number of a parcel's bytes in each chunk but the last.
 pub(super) const PLAIN_BYTES: u64 = 2 * 1024 * 1024;
@@ -96,9 +96,9 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// Downloads the parcel, verifies it, and keeps it. Returns false if the store does not have it.
-    pub(super) async fn download(&self, chain: &Chain) -> Result<bool, Failure> {
-        let Some(head) = self.read(0).await? else { return Ok(false) };
+    /// Downloads the parcel, verifies it, and keeps it. Returns `None` if the store does not have it.
+    pub(super) async fn download(&self, chain: &Chain) -> Result<Option<Parcel>, Failure> {
+        let Some(head) = self.read(0).await? else { return Ok(None) };
         let head = self.cipher.open(0, head).and_then(|json| serde_json::from_slice(&json).ok());
         let Head { size, label } = head.ok_or_else(|| self.damaged(0))?;
 
@@ -124,7 +124,7 @@ impl<'a> Transfer<'a> {
         }
 
         let chain = chain.clone();
-        on_disk(move || incoming.finish(parcel, &label, &chain)).await.map(|_| true)
+        on_disk(move || incoming.finish(parcel, &label, &chain)).await.map(Some)
     }
 
     async fn read(&self, index: u32) -> Result<Option<Vec<u8>>, Failure> {

@@ -4,6 +4,7 @@ use std::io::Cursor;
 use std::time::{Duration, Instant};
 
 use scrimp_gossip::{Bound, Config};
+use scrimp_model::invitation::{Permissions, Terms};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::Role;
 use scrimp_model::name::NodeName;
@@ -58,6 +59,10 @@ struct Balancer {
 impl Balancer {
     /// Starts a balancer. It has a file of deployers only with a `chain`.
     fn start(name: &str, chain: Option<&Chain>) -> Self {
+        Self::with_seeds(name, chain, Vec::new())
+    }
+
+    fn with_seeds(name: &str, chain: Option<&Chain>, seeds: Vec<String>) -> Self {
         let (name, directory) = (name.parse::<NodeName>().unwrap(), TempDir::new().unwrap());
         let deployers_file = directory.path().join("deployers");
         if let Some(chain) = chain {
@@ -67,7 +72,7 @@ impl Balancer {
         let gossip = node(&name, None);
         gossip.tunnels.set_removals_known();
         let state = StateDirectory { path: directory.path().to_owned(), prefix: "lb".to_owned() };
-        let locations = Locations { state, seeds: Vec::new(), cluster: "default".parse().unwrap(), node: name.clone() };
+        let locations = Locations { state, seeds, cluster: "default".parse().unwrap(), node: name.clone() };
         let uses = watch::channel(Arc::default()).1;
         let inputs = Inputs { gossip: Arc::clone(&gossip), locations, deployers_file, uses };
         let (depot, task) = start(inputs);
@@ -170,6 +175,25 @@ impl Balancer {
             }
         })
     }
+}
+
+#[tokio::test]
+async fn balancer_that_meets_no_machine_gets_everything_from_the_store() {
+    let (laptop, store) = (Laptop::new(), TempDir::new().unwrap());
+    let seeds = vec![format!("file://{}", store.path().display())];
+    let first = Balancer::with_seeds("lb-1", Some(&laptop.chain), seeds.clone());
+    let backend = first.invite("web-1", "example.com").await;
+    first.serve(&backend).await;
+
+    let code = laptop.code(&[("scrimp.toml", Some(SHOP))]);
+    timeout(LIMIT, first.deploy(&laptop, &code).await).await.unwrap().unwrap().unwrap();
+
+    let new = Balancer::with_seeds("lb-2", None, seeds);
+    until(|| new.current() == Some(1) && new.parcels().has(Digest::of(&code))).await;
+
+    new.gossip.inviter.set_removals_known();
+    let terms = Terms::Reusable("web".parse().unwrap(), Permissions::default());
+    assert_eq!(new.gossip.inviter.create(terms, &[]).unwrap().anchor(), Some(laptop.chain.anchor().0));
 }
 
 #[tokio::test]
