@@ -4,7 +4,7 @@
 # The guide docs/guides/aws-spot.md has the commands that store the cluster key and the reusable invitation, and create the stack.
 #
 # Only the balancers' role can fetch the cluster key. A backend's role can fetch the invitation, with which a machine can join and
-# offer the domain. It can also read the site's variables.
+# offer the domain. That machine also gets the site's releases, with their variables.
 # So on a backend only root and scrimp reach the metadata service, which has the role's credentials. Run
 # your application as another user, and not in the group scrimp.
 AWSTemplateFormatVersion: "2010-09-09"
@@ -30,7 +30,7 @@ Parameters:
     Description: The name of the parameter with the reusable invitation
   Deployers:
     Type: String
-    Default: ""
+    MinLength: 1
     Description: The public SSH keys that may deploy, exactly as in the file for `scrimp invite --deployers`
   Bucket:
     Type: String
@@ -57,7 +57,7 @@ Parameters:
     Description: Amazon Linux for arm64, or another image that has the commands aws and nft
 
 Resources:
-  # The balancers write their addresses here, so that new machines find them. You put the releases here.
+  # The balancers write their addresses here, so that new machines find them. They also keep the releases here, encrypted.
   Seeds:
     Type: AWS::S3::Bucket
     DeletionPolicy: RetainExceptOnCreate
@@ -137,7 +137,6 @@ Resources:
               - Effect: Allow
                 Action: "ssm:GetParameter"
                 Resource: !Sub "arn:${AWS::Partition}:ssm:${AWS::Region}:${AWS::AccountId}:parameter${Invitation}"
-              - { Effect: Allow, Action: "s3:GetObject", Resource: !Sub "${Seeds.Arn}/releases/*" }
 
   BalancerProfile:
     Type: AWS::IAM::InstanceProfile
@@ -226,7 +225,10 @@ Resources:
             ${Deployers}
             END
             # This takes the cluster's deployers from the bucket. In a new cluster, both balancers make the same first list.
-            if grep -q . /run/deployers; then retry scrimp init --deployers /run/deployers; fi
+            retry scrimp init --deployers /run/deployers
+            # The deploy script connects through the Session Manager. Its keys get no shell.
+            mkdir -p /root/.ssh
+            sed -nE 's/^(ssh|ecdsa|sk)-/restrict,command="scrimp publish" &/p' /run/deployers >> /root/.ssh/authorized_keys
             systemctl enable --now scrimp-lb
             trap - EXIT
             until scrimp healthcheck; do sleep 5; done
@@ -318,32 +320,12 @@ Resources:
             invitation=$(secret ${Invitation})
             # This waits until a balancer responds, and starts the service. After an error the service may still join.
             echo "$invitation" | scrimp join - || systemctl is-active scrimp-backend
-            cat > /usr/local/bin/deploy-shop << 'END'
-            #!/bin/sh -eu
-            # Usage: deploy-shop [RELEASE [-- MIGRATION...]]. The default is the release that the object `current` points to.
-            get() { aws s3 cp --region ${AWS::Region} "s3://${Seeds}/releases/$1" -; }
-            umask 077; exec 9>/run/deploy-shop; flock 9; umask 022
-            if [ $# = 0 ]; then name=$(get current); else name=$1; shift; fi
-            case $name in '' | .* | */*) echo "not a release: $name"; exit 1 ;; esac
-            release=/srv/shop/releases/$name
-            scrimp deploy --check-directory shop "$release" # no other user may be able to replace `prepare`
-            if [ ! -e "$release/.complete" ]; then
-                rm -rf "$release"; mkdir -p "$release"; cd "$release"
-                get "$name.tar.gz" | tar -xzo --no-same-permissions
-                [ ! -e prepare ] || sh -e prepare 9>&-
-                sync -f .; touch .complete; touch -d @0 . # a release that never passes is deleted first
-            fi
-            variables=$(get "$name.env")
-            printf '%s\n#\n' "$variables" | scrimp deploy shop "$release" --set-environment - "$@" 9>&-
-            touch "$release"; ls -dt /srv/shop/releases/* | tail -n +6 | xargs -d '\n' rm -rf
-            END
-            chmod +x /usr/local/bin/deploy-shop
-            current=$(retry aws s3api list-objects-v2 --bucket ${Seeds} --prefix releases/current --query Contents --output text)
+            parcel=$(retry aws s3api list-objects-v2 --bucket ${Seeds} --prefix clusters/default/parcels/ \
+              --query 'Contents[0].Key' --output text)
             trap - EXIT
-            # A new stack has no release yet. Later, a machine counts only when it runs the release.
-            [ "$current" != None ] || signal SUCCESS
-            until /usr/local/bin/deploy-shop; do sleep 30; done
-            [ "$current" = None ] || signal SUCCESS
+            # A new stack has no release yet. Later, a machine counts only when it runs a site.
+            until [ "$parcel" = None ] || ls /etc/scrimp/sites.d/*.toml 2> /dev/null; do sleep 5; done
+            signal SUCCESS
 
   Backends:
     Type: AWS::AutoScaling::AutoScalingGroup

@@ -1,24 +1,18 @@
 #cloud-config
-# Makes a new machine a backend of your cluster, and deploys the site `shop` from an S3 bucket. Paste this file as user data.
-# It needs cloud-init, and curl 7.75 or later. docs/guides/aws-spot.md says how to publish a release.
+# Makes a new machine a backend of your cluster. Paste this file as user data. It needs cloud-init.
 #
-# Replace INVITATION, KEY-ID, SECRET, REGION, BUCKET-URL and INSTALL-URL. Get the invitation on a balancer:
-#   scrimp invite --reusable web --domain example.com --use db
+# Replace INVITATION and INSTALL-URL. Get the invitation on a balancer, after `scrimp init --deployers`:
+#   scrimp invite --reusable web-spot --domain example.com --use db
 #
-# User data is a secret. Its key reads the site's variables, and must allow nothing else. Its invitation lets a machine join.
-# So only root and scrimp may reach the metadata service. `scrimp revoke web` revokes the invitation, and removes its machines.
+# The machine fetches each site whose `machines` matches the name of the invitation, as `web-*` does.
+#
+# User data is a secret. Its invitation lets a machine join, and read those sites with their variables.
+# So only root and scrimp may reach the metadata service. `scrimp revoke web-spot` revokes the invitation, and removes its machines.
 write_files:
   - path: /root/scrimp-invitation
     permissions: "0600"
     content: |
       INVITATION
-  - path: /root/bucket.curl
-    permissions: "0600"
-    content: |
-      user = "KEY-ID:SECRET"
-      aws-sigv4 = "aws:amz:REGION:s3"
-      # The hash of an empty body.
-      header = "x-amz-content-sha256: e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
   - path: /etc/scrimp-metadata.nft
     content: |
       table inet scrimp {
@@ -33,26 +27,6 @@ write_files:
     content: |
       [Service]
       ExecStartPre=+nft -f /etc/scrimp-metadata.nft
-  - path: /usr/local/bin/deploy-shop
-    permissions: "0755"
-    content: |
-      #!/bin/sh -eu
-      # Usage: deploy-shop [RELEASE [-- MIGRATION...]]. The default is the release that the object `current` points to.
-      get() { curl -fsS --max-time 600 --config /root/bucket.curl "BUCKET-URL/releases/$1"; }
-      umask 077; exec 9>/run/deploy-shop; flock 9; umask 022
-      if [ $# = 0 ]; then name=$(get current); else name=$1; shift; fi
-      case $name in '' | .* | */*) echo "not a release: $name"; exit 1 ;; esac
-      release=/srv/shop/releases/$name
-      scrimp deploy --check-directory shop "$release" # no other user may be able to replace `prepare`
-      if [ ! -e "$release/.complete" ]; then
-          rm -rf "$release"; mkdir -p "$release"; cd "$release"
-          get "$name.tar.gz" | tar -xzo --no-same-permissions
-          [ ! -e prepare ] || sh -e prepare 9>&-
-          sync -f .; touch .complete; touch -d @0 . # a release that never passes is deleted first
-      fi
-      variables=$(get "$name.env")
-      printf '%s\n#\n' "$variables" | scrimp deploy shop "$release" --set-environment - "$@" 9>&-
-      touch "$release"; ls -dt /srv/shop/releases/* | tail -n +6 | xargs -d '\n' rm -rf
 
 packages: [curl, nftables]
 
@@ -61,4 +35,3 @@ runcmd:
   - until curl -fsSL INSTALL-URL/install.sh -o /run/install.sh && sh /run/install.sh; do sleep 5; done
   - scrimp join - < /root/scrimp-invitation
   - rm /root/scrimp-invitation
-  - until /usr/local/bin/deploy-shop; do sleep 30; done

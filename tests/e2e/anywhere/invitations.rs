@@ -488,9 +488,7 @@ fn cloud_templates_give_backends_a_line_and_no_cluster_key() {
     let (policy, role) =
         (section("\n  Member:", "\n  BalancerRole:"), section("\n  BackendRole:", "\n  BalancerProfile:"));
     let machine = section("\n  Backend:", "\n  Backends:");
-    assert!(
-        [&cloud_init, &machine].iter().all(|text| text.contains("scrimp join - ") && text.contains("scrimp deploy"))
-    );
+    assert!([&cloud_init, &machine].iter().all(|text| text.contains("scrimp join - ")));
     for text in [cloud_init, policy, role, machine] {
         assert!(!text.contains("cluster.key") && !text.contains("${Key}"), "{text}");
     }
