@@ -129,7 +129,7 @@ const PROMISES: &[(&str, &[&str])] = &[
         &[
             "program_waits_while_its_port_is_taken",
             "port_of_a_use_outlives_the_programs_of_a_dead_node_or_launcher",
-            "several_programs_of_the_guide_leave_each_other_alone",
+            "several_programs_leave_each_other_alone",
         ],
     ),
     // A backend
@@ -163,6 +163,10 @@ const PROMISES: &[(&str, &[&str])] = &[
     (
         "connect to another internal application, or offer one without `--offer`",
         &["balancer_refuses_a_connection_without_the_right", "only_invited_machines_offer_and_use"],
+    ),
+    (
+        "fetch the release of a site that does not name it, or that its key does not permit",
+        &["machine_of_another_site_gets_neither_a_parcel_nor_the_record", "key_must_permit_the_whole_site"],
     ),
     ("keep an internal connection after `scrimp revoke`", &["removal_of_either_end_cuts_its_connections"]),
     (
@@ -215,8 +219,16 @@ const PROMISES: &[(&str, &[&str])] = &[
     ),
     // A balancer
     (
-        "run a command on a backend, or connect through the tunnel to anything that the backend does not offer",
-        &["backend_connects_only_to_its_own_applications", "node_can_ask_only_about_ports_and_its_own_programs"],
+        "run its own code on a backend that has joined, set a variable there, or add a deployer",
+        &[
+            "node_can_ask_only_about_ports_and_its_own_programs",
+            "parcel_of_another_key_cluster_site_or_kind_is_refused",
+            "forged_list_is_refused",
+        ],
+    ),
+    (
+        "connect through the tunnel to anything that the backend does not offer",
+        &["backend_connects_only_to_its_own_applications"],
     ),
     (
         "stay a member, or block later removals, after its key was deleted on the other balancers",
