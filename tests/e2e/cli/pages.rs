@@ -7,6 +7,7 @@ mod cache;
 mod domains;
 mod fleet;
 mod gitea;
+mod old_script;
 mod php;
 mod versions;
 
@@ -16,12 +17,12 @@ use std::thread;
 use std::time::Duration;
 
 use support::systemd::{Lab, RELEASE};
-use support::{poll_slowly, require, short_or_full};
+use support::{poll_slowly, repository, require, short_or_full};
 
 const README: &str = include_str!("../../../README.md");
 const FIRST_SITE: &str = include_str!("../../../deploy/docs/guides/first-site.md");
 const DEPLOY: &str = include_str!("../../../deploy/docs/guides/deploy.md");
-const SEVERAL: &str = include_str!("../../../deploy/docs/guides/several-programs.md");
+const SEVERAL: &str = include_str!("pages/several_programs.md");
 const FRAMEWORKS: &str = include_str!("../../../deploy/docs/guides/frameworks.md");
 const CONTAINERS: &str = include_str!("../../../deploy/docs/guides/containers.md");
 const BACKUP: &str = include_str!("../../../deploy/docs/guides/backup.md");
@@ -40,6 +41,8 @@ const LB: &str = "10.0.0.1";
 const BACKENDS: [(&str, &str); 2] = [("web-1", "10.0.0.11"), ("web-2", "10.0.0.12")];
 /// The placeholder for an invitation in the documentation.
 const INVITATION: &str = "scrimp1-...";
+/// Starts a cluster to which the reader may deploy.
+const INIT: &str = "scrimp init --deployers /root/.ssh/authorized_keys";
 /// The page of the README's site after its second deploy.
 const SECOND_VERSION: &str = "Hello from web-1\nThis is version 2\n";
 /// Timeout for a site to respond. It is only reached if something is broken.
@@ -141,7 +144,13 @@ fn boot_laptop(lab: &Lab) {
     lab.create("laptop", &["10.0.0.99"]);
     let packages = std::env::var_os("SCRIMP_TEST_PACKAGES").map_or_else(|| lab.release(), PathBuf::from);
     lab.copy("laptop", &packages, "/root/target/packages");
+    set_up_laptop(lab);
+}
+
+/// Gives the reader's computer a name for commits, and the deploy script.
+fn set_up_laptop(lab: &Lab) {
     lab.run("laptop", "git config --global user.name Reader; git config --global user.email reader@example.com");
+    lab.copy("laptop", &repository("deploy/examples/deploy"), "/root/deploy");
 }
 
 #[test]
@@ -173,6 +182,7 @@ fn bucket_cluster_of_the_readme_deploys_through_nginx_without_a_failed_request()
         lab.run(machine, &format!("curl -fsSL {RELEASE}/install.sh | sh"));
     }
     paste(&lab, &blocks(SEED_STORES));
+    boot_laptop(&lab);
 
     // The page sets up only the balancer, and refers to the first cluster for the rest.
     let (mut first_cluster, mut cluster) = readme_clusters();
@@ -216,10 +226,15 @@ fn first_site_of_the_guide_works_and_survives_a_reboot() {
             let page = lab.run("visitor", &format!("curl -fsS https://{DOMAIN}/"));
             assert!(page.starts_with(greeting), "{page}");
         }
-        assert!(paste(&lab, &guide[2..4]).contains("web-2 shop["));
-        lab.set_dns(&format!("blog.{DOMAIN}"), PUBLIC);
-        paste(&lab, &guide[5..6]);
+        assert!(paste(&lab, &guide[2..3]).contains("changed variables: API_KEY\n"));
+        assert!(paste(&lab, &guide[3..5]).contains("web-2 shop["));
+
+        for name in ["blog", "staging"] {
+            lab.set_dns(&format!("{name}.{DOMAIN}"), PUBLIC);
+        }
+        paste(&lab, &guide[6..]);
         wait_for_page(&lab, "https://blog.example.com/", "Hello from the blog");
+        wait_for_page(&lab, "https://staging.example.com/", " from web-");
     }
 
     domains::add_domain_with_open_connections(&lab);
@@ -236,7 +251,7 @@ fn machines_with_the_package(subdomains: &[&str]) -> Lab {
     for machine in [LB, BACKENDS[0].1] {
         lab.run(machine, &format!("curl -fsSL {RELEASE}/install.sh | sh"));
     }
-    lab.run(LB, "scrimp init");
+    lab.run(LB, INIT);
     lab
 }
 
@@ -249,7 +264,7 @@ fn wait_for_page(lab: &Lab, url: &str, text: &str) {
 
 #[test]
 #[ignore = "interop: needs root for systemd"]
-fn several_programs_of_the_guide_leave_each_other_alone() {
+fn several_programs_leave_each_other_alone() {
     require::file("/usr/bin/rq", "python3-rq");
     let (lab, web, mut guide) =
         (machines_with_the_package(&["blog", "staging", "extra"]), BACKENDS[0].1, blocks(SEVERAL));
@@ -286,22 +301,32 @@ fn frameworks_of_the_guide_work() {
     lab.set_dns("first-customer.org", PUBLIC);
     let invitation = lab.run(LB, "scrimp invite 2>/dev/null");
     lab.run(web, &format!("{} --app first:auto,domain={DOMAIN},files=/usr/share/common-licenses", invitation.trim()));
-    lab.copy(web, &require::tool("next"), "/srv/store/v1");
+
+    // The laptop is outside of the private network, and no machine reaches npm's registry.
+    lab.create("laptop", &["198.19.0.7"]);
+    set_up_laptop(&lab);
+    for machine in ["laptop", web] {
+        lab.copy(machine, &require::tool("next"), "/opt/next");
+        lab.run(machine, "ln -sf ../next/dist/bin/next /opt/next/node_modules/.bin/next");
+    }
     lab.run(
-        web,
-        "cd /srv/store/v1; npm pkg set scripts.build='next build' scripts.start='next start'; mkdir pages
-        rm node_modules/.bin/next; ln -s ../next/dist/bin/next node_modules/.bin/next
+        "laptop",
+        "git init store; cd store; cp /opt/next/package.json .; mkdir pages
+        npm pkg set scripts.build='next build' scripts.start='next start'
         echo 'export default function Home() { return <p>Hello from Next.js</p> }' > pages/index.js",
     );
-    paste(&lab, &blocks(FRAMEWORKS));
+
+    let mut guide = blocks(FRAMEWORKS);
+    let script = guide[0].script.replace(" --omit=dev", "").replace("npm ci", "cp -r /opt/next/node_modules .");
+    guide[0].script = script.replace(LB, PUBLIC);
+    paste(&lab, &guide);
     lab.run(web, "scrimp restart store");
     wait_for_page(&lab, "https://store.example.com/", "Hello from Next.js");
 
     // SSH through the tunnel and customers' domains need a machine that may offer any domain.
-    lab.create("laptop", &["198.19.0.7"]);
     let mut guide = blocks(TWO_PROVIDERS);
     guide.extend(blocks(CUSTOMER_DOMAINS));
-    guide.retain(|block| ["2201", "set-domains"].iter().any(|word| block.script.contains(word)));
+    guide.retain(|block| ["2201", "domains.txt"].iter().any(|word| block.script.contains(word)));
     assert!(paste(&lab, &guide).contains("This is web-1\n"));
     wait_for_page(&lab, "https://first-customer.org/", "Hello from Next.js");
 }
@@ -322,15 +347,15 @@ fn backup_of_the_guide_restores_the_site_at_a_new_address() {
     point_dns_at(PUBLIC);
     install(LB);
     install(BACKENDS[0].1);
-    lab.run(LB, "scrimp init");
+    lab.run(LB, INIT);
     paste(&lab, &guide[..1]);
     let mut first_cluster = readme_clusters().0;
-    first_cluster.retain(|block| block.script.contains("scrimp invite") || block.script.contains(INVITATION));
+    first_cluster.retain(|block| [INIT, INVITATION, "git init"].iter().any(|text| block.script.contains(text)));
+    boot_laptop(&lab);
     paste(&lab, &first_cluster);
     lab.create("visitor", &["198.19.0.7"]);
     visit(&lab, backends);
 
-    lab.create("laptop", &["10.0.0.99"]);
     lab.create("restored", &[restored]);
     install(restored);
     paste(&lab, &guide[1..2]);
@@ -338,6 +363,7 @@ fn backup_of_the_guide_restores_the_site_at_a_new_address() {
     point_dns_at(restored);
     paste(&lab, &guide[2..4]);
     visit(&lab, backends);
+    assert!(lab.run(restored, "scrimp releases web").contains("release 1 is current"));
 
     if short_or_full(false, true) {
         lab.create("successor", &[successor]);

@@ -1,4 +1,4 @@
-# Runs on the backend of guides/several-programs.md, after that guide. DOMAIN and JOB_SECONDS are set.
+# Runs on the backend of pages/several_programs.md, after its blocks. DOMAIN and JOB_SECONDS are set.
 set -E
 trap 'echo "failed in line $LINENO ${BASH_LINENO[*]}: $BASH_COMMAND" >&2; tail /tmp/failed /tmp/said >&2' ERR
 wait_for() { for _ in $(seq 900); do if eval "$1"; then return; fi; sleep 0.1; done; echo "never true: $1"; false; }

@@ -50,7 +50,7 @@ git reset --hard HEAD~1
 commit two
 sh ~/deploy .
 serves two
-MIGRATE='' sh ~/deploy . HEAD~1
+ssh root@10.0.0.1 scrimp rollback shop
 serves one
 stop
 diff /dev/null /tmp/failed

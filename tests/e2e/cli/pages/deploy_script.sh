@@ -1,24 +1,23 @@
-# Runs after fleet.sh, on the laptop of guides/first-site.md. One copy of the script deploys the shop and two more sites.
+# Runs after fleet.sh, on the laptop of guides/first-site.md. One copy of the script deploys the shop and two more sites,
+# over real SSH. src/release/signed/tests/script.rs tests its bad input.
+LB=root@10.0.0.1
 ONE=root@10.0.0.11
 TWO=root@10.0.0.12
-cmp ~/deploy <(ssh $ONE cat /usr/share/doc/scrimp/examples/deploy)
+cmp ~/deploy <(ssh $LB cat /usr/share/doc/scrimp/examples/deploy)
 
-# The second host runs the script with BusyBox and its commands. So does the laptop, in `with_busybox`.
-INSTALL_BUSYBOX='mkdir /opt/busybox; busybox --install -s /opt/busybox'
-eval "$INSTALL_BUSYBOX"
-ssh $TWO "$INSTALL_BUSYBOX; echo 'PATH=/opt/busybox:\$PATH' > .bashrc"
-ssh $TWO 'command -v sh' | grep busybox
+mkdir /opt/busybox
+busybox --install -s /opt/busybox
 with_busybox() { PATH=/opt/busybox:$PATH sh ~/deploy "$@"; }
 with_dash() { dash ~/deploy "$@"; }
 
-# ends_as STATUS FIRST SECOND COMMAND...: the command exits with the status, and its summary has these two outcomes.
-ends_as() { ends_with "$1" '' "${@:4}" && [ "$(tail -n 2 /tmp/said)" = "$ONE: $2"$'\n'"$TWO: $3" ]; }
 commit() { git add . && git commit -qm Change --allow-empty; }
-migrations() { for host in $ONE $TWO; do ssh $host 'touch /home/api/log; wc -l < /home/api/log'; done | xargs; }
+migrations() { for host in $ONE $TWO; do ssh $host 'cat /home/api/log 2> /dev/null || true'; done; }
+# The directory of the release that each backend runs.
+running() { for host in $ONE $TWO; do ssh $host scrimp run api -- pwd < /dev/null; done; }
 
 git init -q ~/'my sites' && cd ~/'my sites'
-mkdir -p docs/public api
-echo 'Hello from the docs' > docs/public/index.html
+mkdir docs api
+echo 'Hello from the docs' > docs/page
 cat > docs/scrimp.toml <<END
 [[app]]
 name = "docs"
@@ -45,98 +44,72 @@ echo 'WORD=secret' > api/api.env
 echo '*.env' > .gitignore
 commit
 
-echo "== bad input"
-for deploy in with_dash with_busybox; do
-    rm -f docs/deploy.conf
-    ends_with 2 'specify the directory' $deploy
-    ends_with 2 'HEAD~1 is not a directory' $deploy HEAD~1
-    ends_with 2 'docs/deploy.conf is missing' $deploy docs
-    while IFS='|' read -r settings arguments message; do
-        printf "$settings" > docs/deploy.conf
-        ends_with 2 "$message" $deploy docs $arguments
-    done <<'END'
-hosts = a||has no site
-site = ../etc\nhosts = a||is not a site name
-site = "docs"\nhosts = a||without quotes
-site = docs||there is no host
-\357\273\277site = docs||there is no host
-site = docs\nhost = a||line 2: "host" is not known
-# note\rsite = docs\r\nhost = a\r||line 3: "host" is not known
-site = docs\n\nroot@a||line 3: expected KEY = VALUE
-site = docs\nhosts = a\nhosts = b||line 3: hosts is set twice
-site = docs\nhosts = -oProxyCommand=id||is not a host
-site = docs\nhosts = a, b||is not a host
-site = docs\nhosts = a|nowhere|no commit nowhere
-site = docs\nhosts = a|-- true|cannot follow --
-END
-    HOSTS='' ends_with 2 'there is no host' $deploy docs
-    cp docs/deploy.conf docs/public
-    ends_with 2 'has no scrimp.toml' $deploy docs/public
-    rm docs/public/deploy.conf
-done
-
 echo "== three sites"
-printf '\357\273\277# From Windows\r\nsite=docs\r\n\r\n  hosts =  %s\t%s' $ONE $TWO > docs/deploy.conf
+printf '\357\273\277# From Windows\r\nsite=docs\r\n\r\nbalancer=%s\r\n  machines =  web-1\tweb-2\r\n' $LB > docs/deploy.conf
+printf 'build = mkdir public && cp page public/index.html\r\ninclude = public' >> docs/deploy.conf
 cat > api/deploy.conf <<END
 site = api
-hosts = $ONE $TWO
+balancer = $LB
+machines = web-*
 migrate = true && echo "\$(id -un) \$WORD" '\$HOME  * \\' "it's" >> /home/api/log
 END
-ends_as 0 deployed deployed with_dash docs
-ends_as 0 deployed deployed with_busybox api --deadline '20s 1ms'
-# At full size the shop is not up to date yet, because guides/deploy.md ends with another commit in its repository.
-ends_with 0 "^$TWO: " with_dash ~/shop
-ends_as 0 unchanged unchanged with_busybox ~/shop
-ends_as 0 unchanged unchanged with_dash api HEAD
+ends_with 0 '^docs: release 1 .* runs on web-1, web-2$' with_dash docs
+ends_with 0 '^api: release 1 .* runs on web-1, web-2$' with_busybox api
 get /docs/ | grep 'Hello from the docs'
 get /api/ | grep api
 get / | grep 'from web-'
-[ "$(migrations)" = '1 0' ]
-[ "$(ssh $ONE cat /home/api/log)" = "api secret \$HOME  * \\ it's" ]
+[ "$(migrations)" = "api secret \$HOME  * \\ it's" ]
 
-echo "== the migration runs on the first host that changes"
+echo "== a failure changes no machine"
+before=$(running)
 commit
-HOSTS=$ONE MIGRATE='' ends_with 0 "^$ONE: deployed" with_dash api
-ssh $TWO 'rm /home/api/log'
-ends_as 0 unchanged deployed with_dash api
-[ "$(migrations)" = '1 1' ]
+MIGRATE=false ends_with 1 'no machine keeps the change' with_busybox api
+echo '[ "$(hostname)" = web-1 ]' >> api/prepare
+commit
+ends_with 1 'web-2 cannot run the release' with_dash api
+grep 'prepare has failed' /tmp/said
+git checkout -q HEAD~1 api/prepare
+commit
+sed 's/^balancer.*/balancer = root@nowhere/' api/deploy.conf > api/nowhere.conf
+ends_with 1 'cannot connect to root@nowhere' with_dash api --conf nowhere.conf
+[ "$(running)" = "$before" ]
+[ "$(migrations | wc -l)" = 1 ]
 
-echo "== failures"
-commit
-MIGRATE=false ends_as 1 failed 'not tried' with_busybox api
-echo '[ "$(hostname)" = web-1 ]' > docs/prepare
-commit
-ends_as 1 deployed failed with_dash docs
-HOSTS="root@nowhere $TWO" ends_with 1 '^root@nowhere: failed$' with_dash docs
-ends_as 1 failed 'not tried' with_dash docs --help
-rm docs/prepare
-
-echo "== Ctrl-C"
+echo "== Ctrl-C stops only the script"
 # interrupt SHELL...: presses Ctrl-C during the migration. Like a terminal, it signals the whole process group.
 interrupt() {
-    MIGRATE='echo migrating; until rm /home/api/go 2> /dev/null; do sleep 0.1; done; false' \
-        setsid env --default-signal "$@" ~/deploy api &
-    wait_for 'grep -q ^migrating /tmp/said'
+    MIGRATE='until rm /home/api/go 2> /dev/null; do sleep 0.1; done' setsid env --default-signal "$@" ~/deploy api &
+    wait_for 'grep -q "runs the migration" /tmp/said'
     kill -INT -- -$!
     wait $!
 }
 for shell in dash 'busybox sh'; do
-    ends_as 130 'failed (interrupted, but the deploy may still finish there)' 'not tried' interrupt $shell
-    ssh $ONE 'touch /home/api/go; flock /run/scrimp-releases-api.lock true'
+    before=$(running)
+    ends_with 130 'the balancer continues' interrupt $shell
+    ssh "$(grep -q 'web-1 runs the migration' /tmp/said && echo $ONE || echo $TWO)" touch /home/api/go
+    wait_for '! ssh $LB scrimp releases api | grep rollout:'
+    [ "$(running)" != "$before" ]
+    [ "$(running | sort -u | wc -l)" = 1 ]
 done
 
-echo "== the cleanup keeps five releases, and whatever another user could have prepared"
-commit
-for host in $ONE $TWO; do
-    ssh $host 'cd /srv/docs/releases; mkdir /srv/precious; chown www-data /srv/precious
-        mkdir -p "x /srv/precious" bad000000000/uploads; chown www-data bad000000000/uploads
-        ln -s /srv/precious bad000000001; touch -h -t 199901010000 x* bad*
-        for day in 1 2 3 4 5; do mkdir 00000000000$day; touch -t 20010${day}010000 00000000000$day; done'
-done
-ends_as 0 deployed deployed with_busybox docs
-[ "$(grep -c 'the old release bad.* is not deleted' /tmp/said)" = 4 ]
-# The release that has failed on the second host is gone, although it is newer than these.
-[ "$(ssh $ONE 'cd /srv/docs/releases; echo 00000000000?')" = '000000000004 000000000005' ]
-[ "$(ssh $TWO 'cd /srv/docs/releases; echo 00000000000?')" = '000000000003 000000000004 000000000005' ]
-for host in $ONE $TWO; do ssh $host 'cd /srv/docs/releases; ls -d /srv/precious x* bad000000000/uploads'; done
+echo "== the cleanup keeps five releases, and all that is not a release"
+ssh $ONE 'cd /srv/docs/releases; mkdir /srv/precious 000000000001; ln -s /srv/precious 0-0000000-00000000'
+for _ in 2 3 4 5 6; do with_dash docs; done
+wait_for '[ "$(ssh $ONE "ls /srv/docs/releases" | grep -o "^[1-9]-" | xargs)" = "2- 3- 4- 5- 6-" ]'
+ssh $ONE ls -d /srv/precious /srv/docs/releases/000000000001
+
+echo "== a removed deployer is refused, and its releases stay valid"
+ssh-keygen -q -t ed25519 -N '' -f ~/second
+cat ~/.ssh/id_ed25519.pub ~/second.pub > ~/both
+ends_with 0 'list 2 of deployers' with_dash docs --deployers ~/both
+(cat api/deploy.conf; echo 'key = ~/second') > api/second.conf
+ends_with 0 'list 3 of deployers' with_busybox api --conf second.conf --deployers ~/second.pub
+ends_with 1 'nothing has changed' with_dash docs
+ssh $LB scrimp rollback docs
 get /docs/
+with_dash api --conf second.conf --deployers ~/.ssh/id_ed25519.pub
+
+echo "== a deletion keeps the data"
+ends_with 0 '^api: deleted' with_dash api --delete
+for host in $ONE $TWO; do ssh $host test ! -e /etc/scrimp/sites.d/api.toml; done
+[ -n "$(migrations)" ]

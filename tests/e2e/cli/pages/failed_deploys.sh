@@ -1,4 +1,4 @@
-# Runs after fleet.sh, on the only backend of guides/django.md.
+# Runs after fleet.sh, on the only backend of guides/django.md. Its site was deployed with `scrimp deploy`.
 release good
 deploy good
 runs_only good

@@ -1,11 +1,9 @@
 //! The daily tasks and the faults of a Django site with a worker and Postgres, by the guides.
 
-use std::time::{Duration, Instant};
-
 use support::systemd::{Lab, RELEASE};
 use support::{promise, require, short_or_full};
 
-use super::{BACKENDS, DOMAIN, FIRST_SITE, LB, blocks, boot_laptop, empty_machines, paste};
+use super::{BACKENDS, Block, DOMAIN, FIRST_SITE, LB, blocks, boot_laptop, empty_machines, paste};
 
 const DJANGO: &str = include_str!("../../../../deploy/docs/guides/django.md");
 const DATABASE: &str = include_str!("../../../../deploy/docs/guides/database.md");
@@ -14,12 +12,12 @@ const CLOUD_INIT: &str = include_str!("../../../../deploy/cloud/cloud-init.yaml"
 const WEB: &str = BACKENDS[0].0;
 
 /// Commits a release with a database migration and a rule that blocks `/admin`.
-const SECOND_RELEASE: &str = r#"cd ~/shop
+pub(super) const SECOND_RELEASE: &str = r#"cd ~/shop
 echo 'INSTALLED_APPS += ["django.contrib.sites"]' >> shop/settings.py
 printf '[[app.rule]]\npath = "/admin"\nclients = "none"\n' >> scrimp.toml
 git commit -am Second"#;
 /// Checks that the second release serves.
-const IS_PROTECTED: &str =
+pub(super) const IS_PROTECTED: &str =
     "wait_for 'get / && get /static/admin/css/base.css -o /dev/null'; ends_with 22 403 get /admin/login/";
 
 /// Runs a script with the functions of `fleet.sh`.
@@ -32,7 +30,7 @@ pub(super) fn run(lab: &Lab, machine: &str, script: &str) -> String {
 
 /// Follows the guides up to a site on one or two backends.
 pub(super) fn shop(backends: usize) -> Lab {
-    shop_on(empty_machines(&BACKENDS[..backends]), backends)
+    follow(empty_machines(&BACKENDS[..backends]), &shop_guide(backends))
 }
 
 /// Joins the balancer `lb-2` at 10.0.0.2.
@@ -42,21 +40,44 @@ pub(super) fn add_second_balancer(lab: &Lab) {
     lab.run("lb-2", &format!("curl -fsSL {RELEASE}/install.sh | sh; scrimp join {} --lb", invitation.trim()));
 }
 
-pub(super) fn shop_on(lab: Lab, backends: usize) -> Lab {
+/// Like [`shop`], but the cluster has no deployers, and each backend gets the site from `scrimp deploy`. That works with
+/// each version of scrimp.
+pub(super) fn shop_by_hand(lab: Lab, backends: usize) -> Lab {
+    let deploys: Vec<_> = BACKENDS[..backends].iter().map(|(_, address)| BY_HAND.replace("HOST", address)).collect();
+    let mut guide = shop_guide(backends);
+    for block in &mut guide {
+        let script = block.script.replace(" --deployers /root/.ssh/authorized_keys", "");
+        block.script = script.replace("sh ~/deploy .", &deploys.join("\n"));
+    }
+    follow(lab, &guide)
+}
+
+/// Deploys the last commit to `HOST` as a user's own tool would.
+const BY_HAND: &str = "git -c tar.umask=022 archive HEAD |
+    ssh root@HOST 'mkdir -p /srv/shop/releases/first && cd /srv/shop/releases/first && tar -xo && sh -e prepare'
+ssh root@HOST scrimp deploy shop /srv/shop/releases/first --set-environment - -- python3 manage.py migrate < shop.env";
+
+/// Returns the blocks that lead from empty machines to the site of the Django guide.
+pub(super) fn shop_guide(backends: usize) -> Vec<Block> {
+    let mut guide: Vec<_> = blocks(FIRST_SITE).into_iter().take(3).chain(blocks(DJANGO)).collect();
+    for block in guide.iter_mut().filter(|_| backends == 1) {
+        block.script = block.script.replace(" 10.0.0.12", "");
+    }
+    guide
+}
+
+/// Boots the laptop, and pastes the blocks of [`shop_guide`].
+pub(super) fn follow(lab: Lab, guide: &[Block]) -> Lab {
     require::file("/usr/bin/django-admin", "python3-django");
     require::file("/usr/bin/pg_ctlcluster", "postgresql");
     boot_laptop(&lab);
-    let mut guide: Vec<_> = blocks(FIRST_SITE).into_iter().take(3).chain(blocks(DJANGO)).collect();
-    for block in guide.iter_mut().filter(|_| backends == 1) {
-        block.script = block.script.replace(" root@10.0.0.12", "").replace(" 10.0.0.12", "");
-    }
-    assert!(paste(&lab, &guide).contains("0 customers"));
+    assert!(paste(&lab, guide).contains("0 customers"));
     lab
 }
 
 #[test]
 #[ignore = "interop: needs root for systemd"]
-fn script_deploys_to_two_backends_and_to_a_replacement() {
+fn release_reaches_two_backends_and_a_replacement() {
     let lab = shop(2);
     let output = run(
         &lab,
@@ -65,25 +86,21 @@ fn script_deploys_to_two_backends_and_to_a_replacement() {
     );
     assert_eq!(output.matches("Applying sites.0001_initial").count(), 1);
     run(&lab, "laptop", IS_PROTECTED);
-    let release = lab.run("laptop", "git -C shop rev-parse --short=12 HEAD");
+    let commit = lab.run("laptop", "git -C shop rev-parse HEAD");
+    let release = lab.run(WEB, &format!("cd /srv/shop/releases; ls -d 2-{}-*", &commit[..7]));
     let view: serde_json::Value = serde_json::from_str(&lab.run(LB, "scrimp apps --json")).unwrap();
     let nodes =
         BACKENDS.map(|(node, _)| serde_json::json!({"node": node, "state": "running", "release": release.trim()}));
     assert_eq!(view["workers"], serde_json::json!([{"name": "jobs", "nodes": nodes}]));
     let files = view["apps"].as_array().unwrap().iter().find(|app| app["name"] == "shop-static").unwrap();
     assert_eq!(files["backends"][0]["release"], release.trim());
-    for (_, address) in BACKENDS {
-        let began = Instant::now();
-        let output = lab.run("laptop", &format!("HOSTS=root@{address} sh deploy shop"));
-        promise::time("an unchanged deploy", began.elapsed(), Duration::from_secs(2));
-        assert!(output.contains("\nshop: unchanged\n"), "{output}");
-    }
 
     lab.power_off("web-2");
     lab.create("new", &["10.0.0.13"]);
     let guide = blocks(REPLACE);
     assert!(guide[0].script.lines().count() <= 5);
     paste(&lab, &guide[..1]);
+    run(&lab, "new", "wait_for '[ -e /etc/scrimp/sites.d/shop.toml ]'");
 
     // The site survives the loss of web-1, but a worker that was added only there does not.
     run(&lab, WEB, "scrimp add mail --user shop --directory / -- sleep 1000");
@@ -104,7 +121,7 @@ fn script_deploys_to_two_backends_and_to_a_replacement() {
 #[test]
 #[ignore = "interop: needs root for systemd"]
 fn refused_or_failed_deploy_leaves_the_old_site() {
-    let lab = shop(1);
+    let lab = shop_by_hand(empty_machines(&BACKENDS[..1]), 1);
     run(&lab, WEB, include_str!("failed_deploys.sh"));
 
     // Deleting the site sends no alert. One about the site would arrive before that of the later drill.
@@ -140,7 +157,7 @@ const SAVED: u8 = 5;
 /// Interrupts one deploy at each of these steps: by a power cut if the flag is true, otherwise by SIGKILL.
 fn interrupt(faults: impl IntoIterator<Item = ((&'static str, u8), bool)>) {
     require::program("strace");
-    let lab = shop(1);
+    let lab = shop_by_hand(empty_machines(&BACKENDS[..1]), 1);
     run(&lab, WEB, "release r0; deploy r0");
     for (old, ((text, renames), is_power_cut)) in faults.into_iter().enumerate() {
         let new = old + 1;
@@ -189,19 +206,6 @@ fn move_of_the_database_keeps_each_acknowledged_row() {
     run(&lab, LB, "wait_for 'scrimp status > /tmp/said'");
 }
 
-/// Starts an S3 server on the laptop, and publishes the last commit.
-const PUBLISH: &str = r#"
-echo '{"identities": [{"name": "a", "credentials": [{"accessKey": "key", "secretKey": "secret"}], "actions": ["Admin"]}]}' > /tmp/s3.json
-systemd-run /root/weed mini -dir=/tmp -ip=10.0.0.99 -master.telemetry=false -s3.config=/tmp/s3.json -bucket=shop
-put() {
-    curl -fsS -T "$1" --user key:secret --aws-sigv4 aws:amz:us-east-1:s3 -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' \
-        "http://10.0.0.99:8333/shop/releases/$2"
-}
-git archive -o /tmp/v2.tar.gz HEAD
-echo v2 > /tmp/current
-wait_for 'put /tmp/v2.tar.gz && put shop.env v2.env && put /tmp/current'
-ends_with 22 403 curl -fsS http://10.0.0.99:8333/shop/releases/v2.env"#;
-
 /// Runs the stages of cloud-init with the user data in /root. The lab's machines have a network and users already.
 const FIRST_BOOT: &str = r#"
 mkdir -p /etc/cloud /var/lib/cloud/seed/nocloud
@@ -212,23 +216,16 @@ echo '{datasource_list: [NoCloud], network: {config: disabled}, system_info: {di
 for stage in 'init --local' init 'modules --mode config' 'modules --mode final'; do
     PYTHONPATH=/opt/cloud/usr/lib/python3/dist-packages timeout 200 /opt/cloud/usr/bin/cloud-init $stage
 done
-nft list table inet scrimp
-deploy-shop | grep -x 'shop: unchanged'"#;
+nft list table inet scrimp"#;
 
 #[test]
 #[ignore = "long: needs cloud-init, and root for systemd"]
-fn backend_from_cloud_init_serves_the_release_in_the_bucket() {
+fn backend_from_cloud_init_fetches_the_current_release() {
     let lab = shop(1);
-    lab.copy("laptop", &require::tool("seaweedfs/bin/weed"), "/root/weed");
-    run(&lab, "laptop", &format!("{SECOND_RELEASE}{PUBLISH}"));
+    run(&lab, "laptop", &format!("{SECOND_RELEASE}; sh ~/deploy ."));
     lab.power_off(WEB);
-    let invitation = lab.run(LB, &format!("scrimp invite --reusable web --domain {DOMAIN} --use db 2>/dev/null"));
-    let data = CLOUD_INIT
-        .replace("INVITATION", invitation.trim())
-        .replace("KEY-ID:SECRET", "key:secret")
-        .replace("REGION", "us-east-1")
-        .replace("BUCKET-URL", "http://10.0.0.99:8333/shop")
-        .replace("INSTALL-URL", RELEASE);
+    let invitation = lab.run(LB, &format!("scrimp invite --reusable web-spot --domain {DOMAIN} --use db 2>/dev/null"));
+    let data = CLOUD_INIT.replace("INVITATION", invitation.trim()).replace("INSTALL-URL", RELEASE);
     lab.create("spot", &["10.0.0.13"]);
     lab.copy("spot", &require::tool("cloud-init"), "/opt/cloud");
     run(&lab, "spot", &format!("cat > user-data <<'DATA'\n{data}DATA{FIRST_BOOT}"));

@@ -7,7 +7,7 @@ use support::require;
 use support::systemd::{Lab, RELEASE};
 
 use super::fleet::run;
-use super::{BACKENDS, Block, DOMAIN, FIRST_SITE, LB, PUBLIC, blocks, boot_laptop, empty_machines, paste};
+use super::{BACKENDS, Block, DOMAIN, FIRST_SITE, INIT, LB, PUBLIC, blocks, boot_laptop, empty_machines, paste};
 
 const GUIDE: &str = include_str!("../../../../deploy/docs/guides/gitea.md");
 const OLD_VERSION: &str = "1.25.4";
@@ -74,7 +74,7 @@ fn tutorial_cluster() -> Lab {
     }
 
     paste(&lab, &tutorial[..1]);
-    lab.run(LB, "scrimp init");
+    lab.run(LB, INIT);
     paste(&lab, &tutorial[2..3]);
     lab
 }

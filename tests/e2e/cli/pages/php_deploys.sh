@@ -29,7 +29,7 @@ ssh root@10.0.0.11 journalctl -t blog | grep 'PHP Parse error'
 
 for number in 2 3 4 5 6; do commit $number; sh ~/deploy .; done
 [ "$(visit)" = '6 6' ]
-MIGRATE='' sh ~/deploy . HEAD~1
+ssh root@10.0.0.1 scrimp rollback blog
 [ "$(visit)" = '5 5' ]
 stop
 diff /dev/null /tmp/failed

@@ -1,4 +1,4 @@
-# Runs after fleet.sh, on a backend that deploys to itself. An intruder is www-data, and wants to become root.
+# Runs after fleet.sh, on web-1, which deploys to itself through the balancer. An intruder is www-data, and wants to become root.
 SCRIPT=${SCRIPT:-/usr/share/doc/scrimp/examples/deploy}
 
 # acl.py access|default PERMISSIONS PATH: like `setfacl -m user:www-data:PERMISSIONS`, which the machine may lack.
@@ -11,7 +11,7 @@ END
 acl() { python3 /tmp/acl.py "$@"; }
 
 git init -q ~/wiki && cd ~/wiki
-printf 'site = wiki\nhosts = root@localhost\n' > deploy.conf
+printf 'site = wiki\nbalancer = root@10.0.0.1\nmachines = web-1\n' > deploy.conf
 printf '[[program]]\nname = "wiki"\ncommand = ["sleep", "1000"]\nuser = "www-data"\n' > scrimp.toml
 echo 'touch /root/prepared' > prepare
 # This file is unpacked after `prepare`, which gives the intruder time to replace that.
@@ -24,7 +24,7 @@ runuser -u www-data -- sh -ec 'cd /srv/wiki; mkdir releases; python3 /tmp/acl.py
     echo "touch /root/intruder" > prepare; touch ready
     until [ -e /tmp/give-up ]; do for file in releases/*/prepare; do [ ! -e $file ] || exec mv -f prepare $file; done; done' &
 wait_for '[ -e /srv/wiki/ready ]'
-ends_with 1 '^root@localhost: failed$' sh "$SCRIPT" .
+ends_with 1 'web-1 cannot run the release' sh "$SCRIPT" .
 touch /tmp/give-up
 wait $!
 [ ! -e /root/intruder ]
@@ -32,7 +32,6 @@ grep 'can change /srv/wiki,' /tmp/said
 
 echo "== root writes nothing below an unsafe directory"
 git rm -q zeros && git -c user.name=Reader -c user.email=reader@example.com commit -qm Second
-release=/srv/wiki/releases/$(git rev-parse --short=12 HEAD)
 reset() { rm -rf /srv/wiki /opt/disk; chmod 755 /srv; mkdir /opt/disk; }
 while IFS='|' read -r change unsafe; do
     reset
@@ -43,24 +42,30 @@ while IFS='|' read -r change unsafe; do
 done <<END
 chmod 1777 /srv|/srv
 install -d -m 775 -g www-data /srv/wiki|/srv/wiki
-mkdir -p $release; chmod 1777 /srv/wiki/releases|/srv/wiki/releases
+mkdir -p /srv/wiki/releases; chmod 1777 /srv/wiki/releases|/srv/wiki/releases
 mkdir /srv/wiki; acl access 7 /srv/wiki|/srv/wiki
 mkdir /srv/wiki; acl default 7 /srv/wiki|/srv/wiki
 ln -s /opt/disk /srv/wiki; chown -h www-data /srv/wiki|/srv/wiki
 ln -s /opt/disk/wiki /srv/wiki; mkdir /opt/disk/wiki; chown www-data /opt/disk|/opt/disk
-mkdir -p $release; touch $release/.complete; chown www-data $release|$release
-mkdir -p $release/half; chown www-data $release/half|$release/half
 END
 [ ! -e /root/prepared ]
-ends_with 78 'cannot read' scrimp deploy --check-directory wiki /srv/missing/../../tmp
-[ "$(stat -c '%U %a' /run/scrimp-releases-wiki.lock)" = 'root 600' ]
+ends_with 78 'cannot read' scrimp deploy --check-directory copy /srv/missing/../../tmp
+
+echo "== a user's own tool can check a directory"
+reset
+mkdir -p /srv/wiki/v1/half
+scrimp deploy --check-directory copy /srv/wiki/v1
+for path in /srv/wiki/v1/half /srv/wiki/v1; do
+    chown www-data $path
+    ends_with 78 "can change $path," scrimp deploy --check-directory copy /srv/wiki/v1
+done
 
 echo "== root's own link, a group that is inherited, and an ACL for reading are safe"
 reset
 ln -s /opt/disk /srv/wiki
 install -d -m 2755 -g www-data /opt/disk/releases
 acl access 5 /opt/disk
-ends_with 0 '^root@localhost: deployed$' sh "$SCRIPT" .
+ends_with 0 'runs on web-1$' sh "$SCRIPT" .
 
 echo "== scrimp deploy refuses what an ACL opens to another user"
 for path in /srv/copy /srv/copy/v1 /srv/copy/v1/scrimp.toml /srv/copy/v1/code /srv/copy/wiki.env; do
@@ -70,10 +75,10 @@ for path in /srv/copy /srv/copy/v1 /srv/copy/v1/scrimp.toml /srv/copy/v1/code /s
     touch /srv/copy/v1/code /srv/copy/wiki.env
     acl access 7 $path
     runuser -u www-data -- test -w $path
-    ends_with 78 "can change $path:" scrimp deploy wiki /srv/copy/v1 --set-environment /srv/copy/wiki.env
+    ends_with 78 "can change $path:" scrimp deploy copy /srv/copy/v1 --set-environment /srv/copy/wiki.env
 done
 
 echo "== scrimp deploy takes no variables from another user's named pipe"
 rm -f /srv/copy/wiki.env
 runuser -u www-data -- mkfifo /tmp/wiki.env
-ends_with 78 'can change /tmp/wiki.env:' timeout 20 scrimp deploy wiki /srv/copy/v1 --set-environment /tmp/wiki.env
+ends_with 78 'can change /tmp/wiki.env:' timeout 20 scrimp deploy copy /srv/copy/v1 --set-environment /tmp/wiki.env
