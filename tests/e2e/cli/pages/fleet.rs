@@ -40,8 +40,8 @@ pub(super) fn add_second_balancer(lab: &Lab) {
     lab.run("lb-2", &format!("curl -fsSL {RELEASE}/install.sh | sh; scrimp join {} --lb", invitation.trim()));
 }
 
-/// Like [`shop`], but the cluster has no deployers, and each backend gets the site from `scrimp deploy`. That works with
-/// each version of scrimp.
+/// Like [`shop`], but the cluster has no deployers, and each backend gets the site from `scrimp deploy`. That works
+/// with each version of scrimp.
 pub(super) fn shop_by_hand(lab: Lab, backends: usize) -> Lab {
     let deploys: Vec<_> = BACKENDS[..backends].iter().map(|(_, address)| BY_HAND.replace("HOST", address)).collect();
     let mut guide = shop_guide(backends);
