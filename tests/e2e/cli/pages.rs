@@ -9,6 +9,7 @@ mod fleet;
 mod gitea;
 mod old_script;
 mod php;
+mod tutorial;
 mod versions;
 
 use std::collections::VecDeque;
@@ -43,6 +44,8 @@ const BACKENDS: [(&str, &str); 2] = [("web-1", "10.0.0.11"), ("web-2", "10.0.0.1
 const INVITATION: &str = "scrimp1-...";
 /// Starts a cluster to which the reader may deploy.
 const INIT: &str = "scrimp init --deployers /root/.ssh/authorized_keys";
+/// Lets the reader make commits.
+const GIT_IDENTITY: &str = "git config --global user.name Reader; git config --global user.email reader@example.com";
 /// The page of the README's site after its second deploy.
 const SECOND_VERSION: &str = "Hello from web-1\nThis is version 2\n";
 /// Timeout for a site to respond. It is only reached if something is broken.
@@ -144,13 +147,7 @@ fn boot_laptop(lab: &Lab) {
     lab.create("laptop", &["10.0.0.99"]);
     let packages = std::env::var_os("SCRIMP_TEST_PACKAGES").map_or_else(|| lab.release(), PathBuf::from);
     lab.copy("laptop", &packages, "/root/target/packages");
-    set_up_laptop(lab);
-}
-
-/// Gives the reader's computer a name for commits, and the deploy script.
-fn set_up_laptop(lab: &Lab) {
-    lab.run("laptop", "git config --global user.name Reader; git config --global user.email reader@example.com");
-    lab.copy("laptop", &repository("deploy/examples/deploy"), "/root/deploy");
+    lab.run("laptop", GIT_IDENTITY);
 }
 
 #[test]
@@ -208,35 +205,18 @@ fn bucket_cluster_of_the_readme_deploys_through_nginx_without_a_failed_request()
 fn first_site_of_the_guide_works_and_survives_a_reboot() {
     require::program("gunicorn");
     require::file("/usr/bin/pg_ctlcluster", "postgresql");
-    let lab = empty_machines(&BACKENDS);
+    let lab = empty_machines(&BACKENDS[..1]);
+    tutorial::boot_backend_behind_nat(&lab);
     boot_laptop(&lab);
-    let guide = blocks(FIRST_SITE);
-    assert!(guide.iter().all(|block| !block.machines.is_empty()), "a block names no machine: {guide:#?}");
-    assert!(paste(&lab, &guide).contains("Hello from web-"));
+    tutorial::deploy_first_site(&lab);
+    tutorial::stage_change_a_secret_and_roll_back(&lab);
+
     // The page counts visits in the database.
     let [before, after] = visit_around_a_reboot(&lab, &BACKENDS)
         .map(|page| page.split_whitespace().last().unwrap().parse::<u32>().unwrap());
     assert!(after > before, "{before} visits before the reboot, and {after} after it");
 
-    // Skip most of the deploy guide in the short run, because each deploy takes 9 s.
-    if short_or_full(false, true) {
-        let guide = blocks(DEPLOY);
-        for (block, greeting) in guide.chunks(1).zip(["Welcome from web-", "Hello from web-"]) {
-            paste(&lab, block);
-            let page = lab.run("visitor", &format!("curl -fsS https://{DOMAIN}/"));
-            assert!(page.starts_with(greeting), "{page}");
-        }
-        assert!(paste(&lab, &guide[2..3]).contains("changed variables: API_KEY\n"));
-        assert!(paste(&lab, &guide[3..5]).contains("web-2 shop["));
-
-        for name in ["blog", "staging"] {
-            lab.set_dns(&format!("{name}.{DOMAIN}"), PUBLIC);
-        }
-        paste(&lab, &guide[6..]);
-        wait_for_page(&lab, "https://blog.example.com/", "Hello from the blog");
-        wait_for_page(&lab, "https://staging.example.com/", " from web-");
-    }
-
+    tutorial::follow_rest_of_deploy_guide(&lab);
     domains::add_domain_with_open_connections(&lab);
 
     // Test the deploy script here, because booting four more machines would take longer than these tests.
@@ -304,7 +284,8 @@ fn frameworks_of_the_guide_work() {
 
     // The laptop is outside of the private network, and no machine reaches npm's registry.
     lab.create("laptop", &["198.19.0.7"]);
-    set_up_laptop(&lab);
+    lab.run("laptop", GIT_IDENTITY);
+    lab.copy("laptop", &repository("deploy/examples/deploy"), "/root/deploy");
     for machine in ["laptop", web] {
         lab.copy(machine, &require::tool("next"), "/opt/next");
         lab.run(machine, "ln -sf ../next/dist/bin/next /opt/next/node_modules/.bin/next");

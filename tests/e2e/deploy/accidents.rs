@@ -453,7 +453,9 @@ for package in *.deb; do (cat $package; echo changed) > changed/$package; done
 SCRIMP_URL=http://127.0.0.1:8000/changed sh /srv/install.sh && exit 1
 dpkg --status scrimp && exit 1
 curl -fsS http://127.0.0.1:8000/install.sh | sh
-# Nothing was started, and no key was made.
+# Only the applier was started, and no key was made.
+systemctl is-enabled scrimp-applier
+until journalctl -u scrimp-applier | grep 'takes no release until'; do sleep 0.1; done
 systemctl is-active scrimp-lb scrimp-backend && exit 1
 [ -z "$(ls -A /etc/scrimp)" ]
 scrimp keygen /etc/scrimp/cluster.key
@@ -474,9 +476,10 @@ touch /srv/over
 wait $load
 grep -q install.sh /srv/answers
 grep lost /srv/answers && exit 1
+until [ "$(readlink /proc/$(systemctl show --property MainPID --value scrimp-applier)/exe)" = /srv/scrimp ]; do sleep 0.1; done
 # A removal stops the services and leaves the configuration.
 dpkg --purge scrimp
-systemctl is-active scrimp-lb scrimp-backend && exit 1
+systemctl is-active scrimp-lb scrimp-backend scrimp-applier && exit 1
 [ -s /etc/scrimp/cluster.key ]
 [ -s /etc/scrimp/config.toml ]
 "#;

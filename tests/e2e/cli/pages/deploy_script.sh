@@ -1,5 +1,5 @@
 # Runs after fleet.sh, on the laptop of guides/first-site.md. One copy of the script deploys the shop and two more sites,
-# over real SSH. src/release/signed/tests/script.rs tests its bad input.
+# over real SSH. src/release/signed/tests/script.rs has more bad input.
 LB=root@10.0.0.1
 ONE=root@10.0.0.11
 TWO=root@10.0.0.12
@@ -44,6 +44,30 @@ echo 'WORD=secret' > api/api.env
 echo '*.env' > .gitignore
 commit
 
+echo "== bad input"
+for deploy in with_dash with_busybox; do
+    rm -f docs/deploy.conf
+    ends_with 2 'specify the directory' $deploy
+    ends_with 2 'HEAD~1 is not a directory' $deploy HEAD~1
+    ends_with 2 'docs/deploy.conf is missing' $deploy docs
+    while IFS='|' read -r settings arguments message; do
+        printf "$settings" > docs/deploy.conf
+        ends_with 2 "$message" $deploy docs $arguments
+    done <<'END'
+balancer = a||has no site
+site = ../etc\nbalancer = a||is not a site name
+site = "docs"\nbalancer = a||without quotes
+site = docs||has no balancer
+\357\273\277site = docs||has no balancer
+site = docs\nbalancer = a||has no machines
+# note\rsite = docs\r\nhost = a\r||line 3: "host" is not known
+site = docs\n\nroot@a||line 3: expected KEY = VALUE
+site = docs\nbalancer = -oProxyCommand=id||is not one host
+site = docs\nbalancer = a, b||is not one host
+site = docs\nbalancer = a\nmachines = a|-- true|cannot follow --
+END
+done
+
 echo "== three sites"
 printf '\357\273\277# From Windows\r\nsite=docs\r\n\r\nbalancer=%s\r\n  machines =  web-1\tweb-2\r\n' $LB > docs/deploy.conf
 printf 'build = mkdir public && cp page public/index.html\r\ninclude = public' >> docs/deploy.conf
@@ -76,27 +100,35 @@ ends_with 1 'cannot connect to root@nowhere' with_dash api --conf nowhere.conf
 [ "$(migrations | wc -l)" = 1 ]
 
 echo "== Ctrl-C stops only the script"
-# interrupt SHELL...: presses Ctrl-C during the migration. Like a terminal, it signals the whole process group.
+# interrupt RESULT SHELL...: presses Ctrl-C during a migration that ends with the command RESULT. Like a terminal, it
+# signals the whole process group.
 interrupt() {
-    MIGRATE='until rm /home/api/go 2> /dev/null; do sleep 0.1; done' setsid env --default-signal "$@" ~/deploy api &
-    wait_for 'grep -q "runs the migration" /tmp/said'
+    MIGRATE="echo migrating; until rm /home/api/go 2> /dev/null; do sleep 0.1; done; $1" \
+        setsid env --default-signal "${@:2}" ~/deploy api &
+    wait_for 'grep -q ": migrating$" /tmp/said'
     kill -INT -- -$!
     wait $!
 }
-for shell in dash 'busybox sh'; do
-    before=$(running)
-    ends_with 130 'the balancer continues' interrupt $shell
-    ssh "$(grep -q 'web-1 runs the migration' /tmp/said && echo $ONE || echo $TWO)" touch /home/api/go
-    wait_for '! ssh $LB scrimp releases api | grep rollout:'
-    [ "$(running)" != "$before" ]
-    [ "$(running | sort -u | wc -l)" = 1 ]
-done
+finish_migration() {
+    ssh "$(grep -q 'web-1: migrating' /tmp/said && echo $ONE || echo $TWO)" touch /home/api/go
+    wait_for '! ssh $LB scrimp releases api | grep rollout: > /dev/null'
+}
+ends_with 130 'the balancer continues' interrupt false busybox sh
+finish_migration
+[ "$(running)" = "$before" ]
+ends_with 130 'the balancer continues' interrupt true dash
+finish_migration
+[ "$(running)" != "$before" ]
+[ "$(running | sort -u | wc -l)" = 1 ]
 
-echo "== the cleanup keeps five releases, and all that is not a release"
-ssh $ONE 'cd /srv/docs/releases; mkdir /srv/precious 000000000001; ln -s /srv/precious 0-0000000-00000000'
-for _ in 2 3 4 5 6; do with_dash docs; done
+echo "== the cleanup keeps five releases, and whatever is not a release or another user could have prepared"
+wait_for '[ "$(ssh $ONE ls /srv/api/releases | wc -l)" = 2 ]'
+PLANTED='"x /srv/precious" 000000000001 0-0000000-00000001'
+ssh $ONE "cd /srv/docs/releases; mkdir -p /srv/precious $PLANTED; chown www-data /srv/precious 0-0000000-00000001
+    ln -s /srv/precious 0-0000000-00000002"
+for _ in 2 3 4 5 6; do commit; with_dash docs; done
 wait_for '[ "$(ssh $ONE "ls /srv/docs/releases" | grep -o "^[1-9]-" | xargs)" = "2- 3- 4- 5- 6-" ]'
-ssh $ONE ls -d /srv/precious /srv/docs/releases/000000000001
+ssh $ONE "cd /srv/docs/releases; ls -d /srv/precious $PLANTED; journalctl -u scrimp-applier | grep 'an old release stays'"
 
 echo "== a removed deployer is refused, and its releases stay valid"
 ssh-keygen -q -t ed25519 -N '' -f ~/second

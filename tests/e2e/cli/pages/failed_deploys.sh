@@ -1,4 +1,4 @@
-# Runs after fleet.sh, on the only backend of guides/django.md. Its site was deployed with `scrimp deploy`.
+# Runs after fleet.sh, on the only backend of guides/django.md. Its site was deployed by the old script.
 release good
 deploy good
 runs_only good

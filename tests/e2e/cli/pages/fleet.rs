@@ -1,9 +1,11 @@
 //! The daily tasks and the faults of a Django site with a worker and Postgres, by the guides.
 
+use std::time::{Duration, Instant};
+
 use support::systemd::{Lab, RELEASE};
 use support::{promise, require, short_or_full};
 
-use super::{BACKENDS, Block, DOMAIN, FIRST_SITE, LB, blocks, boot_laptop, empty_machines, paste};
+use super::{BACKENDS, Block, DOMAIN, FIRST_SITE, LB, blocks, boot_laptop, empty_machines, old_script, paste};
 
 const DJANGO: &str = include_str!("../../../../deploy/docs/guides/django.md");
 const DATABASE: &str = include_str!("../../../../deploy/docs/guides/database.md");
@@ -12,12 +14,12 @@ const CLOUD_INIT: &str = include_str!("../../../../deploy/cloud/cloud-init.yaml"
 const WEB: &str = BACKENDS[0].0;
 
 /// Commits a release with a database migration and a rule that blocks `/admin`.
-pub(super) const SECOND_RELEASE: &str = r#"cd ~/shop
+const SECOND_RELEASE: &str = r#"cd ~/shop
 echo 'INSTALLED_APPS += ["django.contrib.sites"]' >> shop/settings.py
 printf '[[app.rule]]\npath = "/admin"\nclients = "none"\n' >> scrimp.toml
 git commit -am Second"#;
 /// Checks that the second release serves.
-pub(super) const IS_PROTECTED: &str =
+const IS_PROTECTED: &str =
     "wait_for 'get / && get /static/admin/css/base.css -o /dev/null'; ends_with 22 403 get /admin/login/";
 
 /// Runs a script with the functions of `fleet.sh`.
@@ -30,7 +32,10 @@ pub(super) fn run(lab: &Lab, machine: &str, script: &str) -> String {
 
 /// Follows the guides up to a site on one or two backends.
 pub(super) fn shop(backends: usize) -> Lab {
-    follow(empty_machines(&BACKENDS[..backends]), &shop_guide(backends))
+    let lab = empty_machines(&BACKENDS[..backends]);
+    boot_laptop(&lab);
+    start_shop(&lab, &shop_guide(backends));
+    lab
 }
 
 /// Joins the balancer `lb-2` at 10.0.0.2.
@@ -39,23 +44,6 @@ pub(super) fn add_second_balancer(lab: &Lab) {
     let invitation = lab.run(LB, "scrimp invite --lb 2> /dev/null | grep -o 'scrimp1-[^ ]*'");
     lab.run("lb-2", &format!("curl -fsSL {RELEASE}/install.sh | sh; scrimp join {} --lb", invitation.trim()));
 }
-
-/// Like [`shop`], but the cluster has no deployers, and each backend gets the site from `scrimp deploy`. That works
-/// with each version of scrimp.
-pub(super) fn shop_by_hand(lab: Lab, backends: usize) -> Lab {
-    let deploys: Vec<_> = BACKENDS[..backends].iter().map(|(_, address)| BY_HAND.replace("HOST", address)).collect();
-    let mut guide = shop_guide(backends);
-    for block in &mut guide {
-        let script = block.script.replace(" --deployers /root/.ssh/authorized_keys", "");
-        block.script = script.replace("sh ~/deploy .", &deploys.join("\n"));
-    }
-    follow(lab, &guide)
-}
-
-/// Deploys the last commit to `HOST` as a user's own tool would.
-const BY_HAND: &str = "git -c tar.umask=022 archive HEAD |
-    ssh root@HOST 'mkdir -p /srv/shop/releases/first && cd /srv/shop/releases/first && tar -xo && sh -e prepare'
-ssh root@HOST scrimp deploy shop /srv/shop/releases/first --set-environment - -- python3 manage.py migrate < shop.env";
 
 /// Returns the blocks that lead from empty machines to the site of the Django guide.
 pub(super) fn shop_guide(backends: usize) -> Vec<Block> {
@@ -66,34 +54,40 @@ pub(super) fn shop_guide(backends: usize) -> Vec<Block> {
     guide
 }
 
-/// Boots the laptop, and pastes the blocks of [`shop_guide`].
-pub(super) fn follow(lab: Lab, guide: &[Block]) -> Lab {
+/// Pastes the blocks of [`shop_guide`].
+pub(super) fn start_shop(lab: &Lab, guide: &[Block]) {
     require::file("/usr/bin/django-admin", "python3-django");
     require::file("/usr/bin/pg_ctlcluster", "postgresql");
-    boot_laptop(&lab);
-    assert!(paste(&lab, guide).contains("0 customers"));
-    lab
+    assert!(paste(lab, guide).contains("0 customers"));
 }
 
 #[test]
 #[ignore = "interop: needs root for systemd"]
-fn release_reaches_two_backends_and_a_replacement() {
-    let lab = shop(2);
+fn site_of_the_old_script_moves_to_releases_and_reaches_a_replacement() {
+    let lab = old_script::shop(empty_machines(&BACKENDS), 2);
+    old_script::prepare_for_releases(&lab);
     let output = run(
         &lab,
         "laptop",
         &format!("{SECOND_RELEASE}; repeat get /; sh ~/deploy .; stop; diff /dev/null /tmp/failed"),
     );
     assert_eq!(output.matches("Applying sites.0001_initial").count(), 1);
+    old_script::assert_is_refused(&lab);
     run(&lab, "laptop", IS_PROTECTED);
+
     let commit = lab.run("laptop", "git -C shop rev-parse HEAD");
-    let release = lab.run(WEB, &format!("cd /srv/shop/releases; ls -d 2-{}-*", &commit[..7]));
+    let release = lab.run(WEB, &format!("cd /srv/shop/releases; ls -d 1-{}-*", &commit[..7]));
     let view: serde_json::Value = serde_json::from_str(&lab.run(LB, "scrimp apps --json")).unwrap();
     let nodes =
         BACKENDS.map(|(node, _)| serde_json::json!({"node": node, "state": "running", "release": release.trim()}));
     assert_eq!(view["workers"], serde_json::json!([{"name": "jobs", "nodes": nodes}]));
     let files = view["apps"].as_array().unwrap().iter().find(|app| app["name"] == "shop-static").unwrap();
     assert_eq!(files["backends"][0]["release"], release.trim());
+
+    let began = Instant::now();
+    let output = lab.run("laptop", "sh deploy shop");
+    promise::time("an unchanged deploy", began.elapsed(), Duration::from_secs(2));
+    assert!(output.contains("shop: unchanged"), "{output}");
 
     lab.power_off("web-2");
     lab.create("new", &["10.0.0.13"]);
@@ -121,7 +115,7 @@ fn release_reaches_two_backends_and_a_replacement() {
 #[test]
 #[ignore = "interop: needs root for systemd"]
 fn refused_or_failed_deploy_leaves_the_old_site() {
-    let lab = shop_by_hand(empty_machines(&BACKENDS[..1]), 1);
+    let lab = old_script::shop(empty_machines(&BACKENDS[..1]), 1);
     run(&lab, WEB, include_str!("failed_deploys.sh"));
 
     // Deleting the site sends no alert. One about the site would arrive before that of the later drill.
@@ -157,7 +151,7 @@ const SAVED: u8 = 5;
 /// Interrupts one deploy at each of these steps: by a power cut if the flag is true, otherwise by SIGKILL.
 fn interrupt(faults: impl IntoIterator<Item = ((&'static str, u8), bool)>) {
     require::program("strace");
-    let lab = shop_by_hand(empty_machines(&BACKENDS[..1]), 1);
+    let lab = old_script::shop(empty_machines(&BACKENDS[..1]), 1);
     run(&lab, WEB, "release r0; deploy r0");
     for (old, ((text, renames), is_power_cut)) in faults.into_iter().enumerate() {
         let new = old + 1;

@@ -1,53 +1,58 @@
 //! Users keep their copies of the script that deployed to each host over SSH, so it must work unchanged.
 
-use std::fs;
-use std::process::Command;
-
 use support::repository;
+use support::systemd::Lab;
 
-use super::fleet::{IS_PROTECTED, SECOND_RELEASE, follow, run, shop_guide};
-use super::{BACKENDS, LB, empty_machines};
+use super::fleet::{run, shop_guide, start_shop};
+use super::{BACKENDS, INIT, LB, boot_laptop};
 
-/// The script of the first release, as Git names it.
-const OLD_SCRIPT: &str = "7b420def76d6870d428cd06b4c09dfc2bff6612f:deploy/examples/deploy";
+/// Git's id of `deploy/examples/deploy` in the commit 7b420def. `old_deploy` is a copy of that file.
+const BLOB: &str = "40f44d08dd4b8e5dfaba015c477e4774953ff185";
 
-const OLD_SETTINGS: &str = "hosts = root@10.0.0.11 root@10.0.0.12";
+/// The lines of `deploy.conf` that have replaced `hosts`.
 const NEW_SETTINGS: &str = "balancer = root@10.0.0.1\nmachines = web-*";
 
-fn old_script() -> String {
-    let output = Command::new("git").args(["show", OLD_SCRIPT]).current_dir(repository(".")).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
+/// Follows the guides up to a site, but with the old script and without deployers. Each version of scrimp supports that.
+pub(super) fn shop(lab: Lab, backends: usize) -> Lab {
+    boot_laptop(&lab);
+    lab.copy("laptop", &repository("tests/e2e/cli/pages/old_deploy"), "/root/old-deploy");
+    assert_eq!(lab.run("laptop", "git hash-object old-deploy").trim(), BLOB);
+
+    let hosts = Vec::from_iter(BACKENDS[..backends].iter().map(|(_, address)| format!("root@{address}"))).join(" ");
+    let mut guide = shop_guide(backends);
+    for block in &mut guide {
+        let script = block.script.replace(INIT, "scrimp init").replace("sh ~/deploy", "sh ~/old-deploy");
+        block.script = script.replace(NEW_SETTINGS, &format!("hosts = {hosts}"));
+    }
+    start_shop(&lab, &guide);
+    lab
 }
 
-#[test]
-#[ignore = "interop: needs the first release, and root for systemd"]
-fn old_script_still_deploys_and_its_site_moves_to_releases() {
-    let lab = empty_machines(&BACKENDS);
-    let file = lab.release().join("old-deploy");
-    fs::write(&file, old_script()).unwrap();
-    lab.copy(LB, &file, "/root/old-deploy");
-
-    let mut guide = shop_guide(2);
-    for block in &mut guide {
-        let script = block.script.replace(NEW_SETTINGS, OLD_SETTINGS);
-        block.script = script.replace("sh ~/deploy .", "scp root@10.0.0.1:old-deploy ~\nsh ~/old-deploy .");
+/// Prepares a [`shop`] on two backends for its first release, as the changelog says. The old script must still deploy
+/// when the machines have deployers.
+pub(super) fn prepare_for_releases(lab: &Lab) {
+    lab.run(LB, INIT);
+    for (backend, _) in BACKENDS {
+        lab.run(backend, "scrimp join --deployers /root/.ssh/authorized_keys");
     }
-    let lab = follow(lab, &guide);
 
-    let twice = "repeat get /; sh ~/old-deploy .; sh ~/old-deploy .; stop; diff /dev/null /tmp/failed";
-    let output = run(&lab, "laptop", &format!("{SECOND_RELEASE}; {twice}"));
+    let twice = "cd ~/shop; git commit --allow-empty -m Again
+        repeat get /; sh ~/old-deploy .; sh ~/old-deploy .; stop; diff /dev/null /tmp/failed";
+    let output = run(lab, "laptop", twice);
     for outcome in ["deployed", "unchanged"] {
         assert!(output.contains(&format!("root@10.0.0.11: {outcome}\nroot@10.0.0.12: {outcome}\n")), "{output}");
     }
-    run(&lab, "laptop", IS_PROTECTED);
 
-    let move_over = format!(
+    let change_settings = format!(
         "cd ~/shop; ends_with 2 'hosts is no longer a key' sh ~/deploy .
-        sed -i /^hosts/d deploy.conf; echo '{NEW_SETTINGS}' >> deploy.conf
-        repeat get /; ends_with 0 'runs on web-1, web-2' sh ~/deploy .; stop; diff /dev/null /tmp/failed
-        git checkout deploy.conf; ends_with 1 'which would undo a change' sh ~/old-deploy ."
+        sed -i /^hosts/d deploy.conf; echo '{NEW_SETTINGS}' >> deploy.conf"
     );
-    run(&lab, "laptop", &move_over);
-    run(&lab, "laptop", IS_PROTECTED);
+    run(lab, "laptop", &change_settings);
+}
+
+/// Checks that the old script cannot replace a release of the cluster.
+pub(super) fn assert_is_refused(lab: &Lab) {
+    let script = "git clone -q shop old; git -C old checkout -q HEAD~1
+        ends_with 1 'which would undo a change' sh ~/old-deploy old";
+    run(lab, "laptop", script);
 }

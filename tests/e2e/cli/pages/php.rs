@@ -19,6 +19,7 @@ pub(super) fn machines() -> Lab {
     // Initialize the data directory: this computer may lack the files that the first start of MariaDB needs.
     lab.run(WEB, "mariadb-install-db --user=mysql > /dev/null");
     boot_laptop(&lab);
+    lab.copy("laptop", &repository("deploy/examples/deploy"), "/root/deploy");
     lab.copy("laptop", &require::tool("browser"), "/root/browser");
     lab.copy("laptop", &repository("tests/tools/php-sites.mjs"), "/root/php-sites.mjs");
     lab

@@ -67,6 +67,13 @@ install -d -m 2755 -g www-data /opt/disk/releases
 acl access 5 /opt/disk
 ends_with 0 'runs on web-1$' sh "$SCRIPT" .
 
+echo "== a complete release that another user has taken is not started again"
+git -c user.name=Reader -c user.email=reader@example.com commit -qm Third --allow-empty
+sh "$SCRIPT" .
+first=$(ls -d /opt/disk/releases/* | sort -V | head -n 1)
+chown www-data "$first"
+ends_with 1 "can change $first," ssh root@10.0.0.1 scrimp rollback wiki
+
 echo "== scrimp deploy refuses what an ACL opens to another user"
 for path in /srv/copy /srv/copy/v1 /srv/copy/v1/scrimp.toml /srv/copy/v1/code /srv/copy/wiki.env; do
     rm -rf /srv/copy

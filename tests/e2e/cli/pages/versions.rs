@@ -5,8 +5,8 @@ use std::process::Command;
 use support::systemd::Lab;
 use support::{program, require, test_seed};
 
-use super::fleet::{add_second_balancer, run, shop_by_hand};
-use super::{BACKENDS, LB, boot_machines};
+use super::fleet::{add_second_balancer, run};
+use super::{BACKENDS, LB, boot_machines, old_script};
 
 const BALANCERS: [&str; 2] = ["lb", "lb-2"];
 const WEB: &str = BACKENDS[0].0;
@@ -64,7 +64,7 @@ fn packages_of_two_versions_share_a_cluster() {
 
     // The guide puts the database on the balancer `lb`.
     let lab = Lab::with_release_of(&old_program);
-    let lab = shop_by_hand(boot_machines(lab, &BACKENDS), 2);
+    let lab = old_script::shop(boot_machines(lab, &BACKENDS), 2);
     add_second_balancer(&lab);
     let (new, all) = (lab.pack(&program()), ["lb", "lb-2", "web-1", "web-2"]);
     for machine in all {
