@@ -228,11 +228,13 @@ pub(super) fn commands(is_documented: impl Fn(&str) -> bool) -> BTreeSet<String>
     real
 }
 
-/// Each command has a section in commands.md. Its flags are in its table, or in a shared table that it links to.
+/// Each command has a section in commands.md. Its flags are in its table, or in a shared table that it links to. A single
+/// flag begins a line instead.
 #[test]
 fn reference_has_exactly_the_commands_and_flags() {
     let flags_in = |text: &str| -> Vec<String> {
-        let words = first_column(text).filter_map(|span| span.split(' ').next());
+        let single = text.lines().filter_map(|line| line.strip_prefix('`')?.split('`').next());
+        let words = first_column(text).chain(single).filter_map(|span| span.split(' ').next());
         words.filter(|word| word.starts_with("--")).map(str::to_owned).collect()
     };
     let (text, settings) = (page("commands.md").prose(), page("settings.md").prose());

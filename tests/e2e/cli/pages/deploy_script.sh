@@ -75,17 +75,20 @@ cat > api/deploy.conf <<END
 site = api
 balancer = $LB
 machines = web-*
+deadline = 20s 1ms
 migrate = true && echo "\$(id -un) \$WORD" '\$HOME  * \\' "it's" >> /home/api/log
 END
 ends_with 0 '^docs: release 1 .* runs on web-1, web-2$' with_dash docs
 ends_with 0 '^api: release 1 .* runs on web-1, web-2$' with_busybox api
+before=$(running)
+ends_with 0 '^shop: unchanged' with_busybox ~/shop
+ends_with 0 '^api: unchanged' with_dash api HEAD
 get /docs/ | grep 'Hello from the docs'
 get /api/ | grep api
 get / | grep 'from web-'
 [ "$(migrations)" = "api secret \$HOME  * \\ it's" ]
 
 echo "== a failure changes no machine"
-before=$(running)
 commit
 MIGRATE=false ends_with 1 'no machine keeps the change' with_busybox api
 echo '[ "$(hostname)" = web-1 ]' >> api/prepare
@@ -130,14 +133,14 @@ for _ in 2 3 4 5 6; do commit; with_dash docs; done
 wait_for '[ "$(ssh $ONE "ls /srv/docs/releases" | grep -o "^[1-9]-" | xargs)" = "2- 3- 4- 5- 6-" ]'
 ssh $ONE "cd /srv/docs/releases; ls -d /srv/precious $PLANTED; journalctl -u scrimp-applier | grep 'an old release stays'"
 
-echo "== a removed deployer is refused, and its releases stay valid"
+echo "== a removed deployer is refused, and only its current releases stay valid"
 ssh-keygen -q -t ed25519 -N '' -f ~/second
 cat ~/.ssh/id_ed25519.pub ~/second.pub > ~/both
 ends_with 0 'list 2 of deployers' with_dash docs --deployers ~/both
 (cat api/deploy.conf; echo 'key = ~/second') > api/second.conf
 ends_with 0 'list 3 of deployers' with_busybox api --conf second.conf --deployers ~/second.pub
 ends_with 1 'nothing has changed' with_dash docs
-ssh $LB scrimp rollback docs
+ends_with 1 'has been removed' ssh $LB scrimp rollback docs
 get /docs/
 with_dash api --conf second.conf --deployers ~/.ssh/id_ed25519.pub
 

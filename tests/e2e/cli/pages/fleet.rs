@@ -87,7 +87,7 @@ fn site_of_the_old_script_moves_to_releases_and_reaches_a_replacement() {
     let began = Instant::now();
     let output = lab.run("laptop", "sh deploy shop");
     promise::time("an unchanged deploy", began.elapsed(), Duration::from_secs(2));
-    assert!(output.contains("shop: unchanged"), "{output}");
+    assert!(output.contains("shop: unchanged: release 1 "), "{output}");
 
     lab.power_off("web-2");
     lab.create("new", &["10.0.0.13"]);
