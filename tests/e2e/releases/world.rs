@@ -71,6 +71,13 @@ pub(super) struct World {
 impl World {
     /// Creates the balancer [`LB`] and these other machines. Only the balancer runs scrimp yet.
     pub(super) fn new(others: &[&str]) -> Self {
+        let mut world = Self::installed(others);
+        world.init();
+        world
+    }
+
+    /// Like [`World::new`], but nothing runs yet.
+    pub(super) fn installed(others: &[&str]) -> Self {
         require::root();
         for name in ["hostname", "mount", "unshare"] {
             require::program(name);
@@ -79,13 +86,17 @@ impl World {
         let machines = [&[LB], others].concat();
         let lab = Lab::new(&machines, false);
         let laptop = Laptop::new(&lab.cluster.path("ada"), &lab.cluster.path("machines"));
-        let mut world = Self { services: BTreeMap::new(), lab, laptop };
+        let world = Self { services: BTreeMap::new(), lab, laptop };
         machines.iter().for_each(|machine| world.install(machine));
 
         fs::copy(world.laptop.public_key(), world.path(LB, "/srv/deployers")).unwrap();
-        world.start(LB, "scrimp init --deployers /srv/deployers");
-        world.wait_for_member(LB);
         world
+    }
+
+    /// Starts the first balancer.
+    pub(super) fn init(&mut self) {
+        self.start(LB, "scrimp init --deployers /srv/deployers");
+        self.wait_for_member(LB);
     }
 
     /// Like [`World::new`], but the machines have joined as backends.
@@ -120,15 +131,29 @@ impl World {
         write_script(&self.path(machine, "enter"), include_str!("enter.sh"));
     }
 
+    /// Replaces a machine's binary by a copy of `program`, as a package does. Running processes keep the old one.
+    pub(super) fn install_program(&self, machine: &str, program: &Path) {
+        let (new, installed) = (self.path(machine, "run/bin/new"), self.path(machine, "run/bin/scrimp"));
+        fs::copy(program, &new).unwrap();
+        fs::rename(new, &installed).unwrap();
+
+        fs::remove_file(self.path(machine, "scrimp")).unwrap();
+        symlink(installed, self.path(machine, "scrimp")).unwrap();
+    }
+
+    /// Returns the command with which a new machine joins. `flags` are those of `scrimp invite`.
+    pub(super) fn invitation(&self, flags: &str) -> String {
+        self.run(LB, &format!("scrimp invite {flags} 2> /dev/null")).expect(0, &[]).trim().to_owned()
+    }
+
     /// Joins a backend with a new invitation, and starts its applier.
     pub(super) fn join(&mut self, machine: &str) {
-        let invitation = self.run(LB, &format!("scrimp invite --domain {DOMAIN} 2> /dev/null")).expect(0, &[]);
-        self.start(machine, invitation.trim());
+        self.start(machine, &self.invitation(&format!("--domain {DOMAIN}")));
         self.wait_for_member(machine);
         self.start(machine, "scrimp applier");
     }
 
-    fn wait_for_member(&self, machine: &str) {
+    pub(super) fn wait_for_member(&self, machine: &str) {
         let is_alive = |member: &Value| member["name"] == machine && member["state"] == "alive";
         poll_slowly(PATIENCE, &format!("{machine} is a member"), String::new, || {
             let view: Value = serde_json::from_str(&self.run(LB, "scrimp members --json").output).ok()?;
@@ -156,6 +181,11 @@ impl World {
 
         let child = self.lab.inside(machine, move || command.spawn().unwrap());
         self.services.entry(machine.to_owned()).or_default().push(Running(child));
+    }
+
+    /// Kills the commands that [`World::start`] has started on a machine.
+    pub(super) fn stop(&mut self, machine: &str) {
+        self.services.get_mut(machine).unwrap().clear();
     }
 
     /// Returns the logs of all machines.
@@ -229,7 +259,7 @@ pub(super) fn write_script(path: &Path, text: &str) {
 }
 
 /// Requests the site from the balancer on this thread's machine. Returns its page, which [`Laptop`] describes.
-fn visit() -> io::Result<String> {
+pub(super) fn visit() -> io::Result<String> {
     let mut stream = TcpStream::connect("127.0.0.1:80")?;
     stream.set_read_timeout(Some(PATIENCE))?;
     stream.write_all(format!("GET / HTTP/1.1\r\nHost: {DOMAIN}\r\nConnection: close\r\n\r\n").as_bytes())?;
