@@ -1,7 +1,6 @@
 //! Sends and receives messages and parcels on a connection.
 
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use scrimp_model::Failure;
@@ -83,15 +82,6 @@ pub(crate) async fn receive_json<T: DeserializeOwned>(
     wire::decode(&json).map_err(io::Error::other)
 }
 
-/// Counts one sender of a parcel while it exists.
-struct Sender<'a>(&'a AtomicUsize);
-
-impl Drop for Sender<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 impl Depot {
     pub(crate) async fn open_parcel(&self, parcel: Digest) -> Result<Stored, Failure> {
         let parcels = self.parcels.clone();
@@ -99,10 +89,8 @@ impl Depot {
         opened.map_err(|error| Failure::of(&error).context("cannot read the release"))
     }
 
-    /// Sends the bytes of a parcel from `offset` on. All senders together keep only a few of them in flight.
+    /// Sends the bytes of a parcel from `offset` on.
     pub(crate) async fn send_parcel(&self, stream: &mut ReleaseStream, parcel: Stored, offset: u64) -> io::Result<()> {
-        self.senders.fetch_add(1, Ordering::Relaxed);
-        let sender = Sender(&self.senders);
         let Stored { mut file, size, .. } = parcel;
         file.seek(SeekFrom::Start(offset.min(size)))?;
 
@@ -114,8 +102,6 @@ impl Depot {
             if piece.is_empty() {
                 return stream.flush().await;
             }
-
-            stream.share_link(sender.0.load(Ordering::Relaxed));
             stream.write_all(&piece).await?;
         }
     }
