@@ -26,7 +26,7 @@ use scrimp_model::key::ClusterKey;
 use scrimp_model::name::ClusterName;
 use scrimp_model::pass::Credentials;
 use scrimp_release::digest::Digest;
-use scrimp_release::signed::Chain;
+use scrimp_release::signed::{Chain, StoredChain};
 use scrimp_release::wire::Holdings;
 use scrimp_replication::store::{FirstRead, Locations, StoreState, StoreStates, keep};
 use scrimp_seed::{Collection, SeedStore, SeedUrl};
@@ -71,6 +71,8 @@ struct Shared {
     memory: Semaphore,
     /// The recorded parcels that no store has had.
     misses: Mutex<BTreeMap<Digest, Miss>>,
+    /// The last parcel that an upload has found damaged on this balancer's disk.
+    damaged: watch::Sender<Option<Digest>>,
 }
 
 /// The last search for a parcel that no store has had.
@@ -102,9 +104,9 @@ impl Stores {
     ) -> Self {
         let urls = locations.seeds.iter().filter_map(|url| url.parse().ok());
         let urls = urls.filter(|url| SeedStore::open(url, &locations.cluster).keeps_objects()).collect();
-        let (own, states, misses) = Default::default();
+        let (own, states, misses, damaged) = Default::default();
         let memory = Semaphore::new(CHUNKS_MAX);
-        Self(Arc::new(Shared { locations, urls, credentials, parcels, found, own, states, memory, misses }))
+        Self(Arc::new(Shared { locations, urls, credentials, parcels, found, own, states, memory, misses, damaged }))
     }
 
     /// Returns the task that reads the stores, and keeps them up to date. It panics if one of its subtasks does.
@@ -149,6 +151,21 @@ impl Stores {
         let revision = Some(self.0.own.get().revision);
         let _ = self.0.states.subscribe().wait_for(|states| states.iter().all(|state| state.tried >= revision)).await;
         self.0.states.get().into_iter().find_map(|state| state.failure).map_or(Ok(()), Err)
+    }
+
+    /// Reads each store again, and has the depot merge it. Returns its lists of deployers, each with the store's URL.
+    ///
+    /// # Errors
+    /// If a store cannot be read.
+    pub async fn chains(&self) -> Result<Vec<(String, StoredChain)>, Failure> {
+        let mut chains = Vec::new();
+        for url in &self.0.urls {
+            let contents = read(&self.open(url), &self.keys(), self.cluster()).await;
+            let copies = contents.map_err(|failure| failure.context(format!("cannot read {url}")))?.copies;
+            chains.extend(copies.iter().filter_map(|copy| Some((url.to_string(), copy.chain.clone()?))));
+            self.merge(copies).await?;
+        }
+        Ok(chains)
     }
 
     /// Brings these parcels and what was last published to each store.
@@ -209,6 +226,12 @@ impl Stores {
         misses.insert(parcel, Miss { keys, count, retry_at: now + MISS_BACKOFF.delay(count) });
         misses.retain(|parcel, _| recorded.contains(parcel));
         Ok(None)
+    }
+
+    /// Returns a channel with each parcel that an upload finds damaged on this balancer's disk.
+    #[must_use]
+    pub fn damaged(&self) -> watch::Receiver<Option<Digest>> {
+        self.0.damaged.subscribe()
     }
 
     /// Has the depot merge the copies from a store.

@@ -47,6 +47,15 @@ type Problems = watch::Sender<BTreeMap<String, Problem>>;
 /// The chunks of each file in a store.
 type Files = BTreeMap<FileId, Vec<Chunk>>;
 
+/// What a sweep has left to do.
+#[derive(Debug, Default)]
+pub(super) struct Remainder {
+    /// The recorded parcels that this balancer lacks, and so could not check.
+    absent: Vec<Digest>,
+    /// Whether the store has one of them only under a cluster key that is not the one in use.
+    pub(super) needs_old_key: bool,
+}
+
 /// Whether a chunk is young enough to outlast a rollout that begins now.
 pub(super) fn is_fresh(chunk: &Chunk) -> bool {
     age(chunk) < PRUNE_DELAY / 4
@@ -60,23 +69,23 @@ fn age(chunk: &Chunk) -> Duration {
 pub(super) async fn run(stores: Stores, url: SeedUrl, problems: Problems) {
     let mut own = stores.0.own.subscribe();
     let mut credentials = stores.0.credentials.clone();
-    let mut swept_keys = stores.keys();
+    // A balancer that starts with several keys is in the middle of a rotation.
+    let mut swept_keys = Some(stores.keys()).filter(|keys| keys.len() == 1).unwrap_or_default();
     let mut failures = 0_u32;
 
     loop {
         let keys = stores.keys();
         if keys.iter().any(|key| !swept_keys.contains(key)) {
-            let text = format!("{url} does not have all releases under the new cluster key yet");
-            report(&problems, &url, Some(Failure::new(text, "keep the old key until this problem ends")));
+            report(&problems, &url, Some(old_key_is_needed(&url)));
         }
 
         let has_records = !own.get_and_update().holdings.records.is_empty();
-        let result = if has_records { sweep(&stores, &url, &keys).await } else { Ok(Vec::new()) };
+        let result = if has_records { sweep(&stores, &url, &keys).await } else { Ok(Remainder::default()) };
 
         let (pause, absent) = match result {
-            Ok(absent) => {
+            Ok(Remainder { absent, needs_old_key }) => {
                 (swept_keys, failures) = (keys, 0);
-                report(&problems, &url, None);
+                report(&problems, &url, needs_old_key.then(|| old_key_is_needed(&url)));
                 (INTERVAL, absent)
             }
             Err(failure) => {
@@ -93,6 +102,11 @@ pub(super) async fn run(stores: Stores, url: SeedUrl, problems: Problems) {
             () = sleep(pause) => {}
         }
     }
+}
+
+fn old_key_is_needed(url: &SeedUrl) -> Failure {
+    let text = format!("{url} does not have all releases under the new cluster key yet");
+    Failure::new(text, "keep the old key until this problem ends")
 }
 
 fn report(problems: &Problems, url: &SeedUrl, failure: Option<Failure>) {
@@ -113,8 +127,8 @@ async fn wait_for_arrival(stores: &Stores, absent: &[Digest]) {
     }
 }
 
-/// Sweeps a store once. Returns the recorded parcels that this balancer lacks, and so could not check.
-pub(super) async fn sweep(stores: &Stores, url: &SeedUrl, keys: &[ClusterKey]) -> Result<Vec<Digest>, Failure> {
+/// Sweeps a store once.
+pub(super) async fn sweep(stores: &Stores, url: &SeedUrl, keys: &[ClusterKey]) -> Result<Remainder, Failure> {
     let store = stores.open(url);
     let mut files = Files::new();
     for chunk in store.list_chunks(&[]).await.map_err(|error| error.failure)? {
@@ -130,12 +144,17 @@ pub(super) async fn sweep(stores: &Stores, url: &SeedUrl, keys: &[ClusterKey]) -
         }
     }
 
+    let needs_old_key = absent.iter().any(|parcel| {
+        let chunks_under = |key| files.get(&file_id(key, stores.cluster(), *parcel));
+        keys.iter().position(|key| chunks_under(key).is_some_and(|chunks| has_head(chunks))) > Some(0)
+    });
+
     let needed = needed(stores, keys);
     files.retain(|file, chunks| !needed.contains(file) && is_old(chunks));
     if !files.is_empty() {
         prune(stores, &store, keys, files.into_keys().collect(), &here.into_iter().collect()).await?;
     }
-    Ok(absent)
+    Ok(Remainder { absent, needs_old_key })
 }
 
 /// Removes those of the `candidates` that meet the conditions at the top of this file. The parcels in `stored` are in
@@ -178,6 +197,10 @@ async fn prune(
 fn needed(stores: &Stores, keys: &[ClusterKey]) -> BTreeSet<FileId> {
     let files = |parcel| keys.iter().map(move |key| file_id(key, stores.cluster(), parcel));
     stores.recorded().into_iter().flat_map(files).collect()
+}
+
+fn has_head(chunks: &[Chunk]) -> bool {
+    chunks.iter().any(|chunk| chunk.name.index == 0)
 }
 
 fn is_old(chunks: &[Chunk]) -> bool {

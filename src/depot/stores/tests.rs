@@ -135,8 +135,8 @@ impl Cluster {
     }
 }
 
-async fn sweep(stores: &Stores) {
-    sweep::sweep(stores, &stores.0.urls[0], &stores.keys()).await.unwrap();
+async fn sweep(stores: &Stores) -> sweep::Remainder {
+    sweep::sweep(stores, &stores.0.urls[0], &stores.keys()).await.unwrap()
 }
 
 fn shows(path: &Path, text: &str) -> bool {
@@ -260,6 +260,19 @@ async fn new_cluster_key_loses_nothing() {
 
 #[tokio::test]
 #[ignore = "needs ssh-keygen"]
+async fn old_key_is_needed_until_a_new_balancer_has_stored_each_release_again() {
+    let cluster = Cluster::new();
+    let parcel = cluster.deploy(&cluster.balancer("lost", &[OLD]).await, 1, "one").await;
+
+    let new = cluster.balancer("new", &[NEW, OLD]).await;
+    assert!(sweep(&new).await.needs_old_key);
+    new.recover(parcel, &cluster.chain).await.unwrap().unwrap();
+    assert!(!sweep(&new).await.needs_old_key);
+    assert!(cluster.has(parcel, NEW).await);
+}
+
+#[tokio::test]
+#[ignore = "needs ssh-keygen"]
 async fn failed_store_is_named() {
     let cluster = Cluster::new();
     let stores = cluster.balancer("lb", &[OLD]).await;
@@ -267,4 +280,22 @@ async fn failed_store_is_named() {
 
     let failure = stores.share(&[cluster.parcel(&stores, "one")]).await.unwrap_err();
     assert!(failure.description().contains("file://") && failure.fix().is_some(), "{failure}");
+}
+
+#[tokio::test]
+#[ignore = "needs ssh-keygen"]
+async fn parcel_that_the_disk_has_changed_is_reported_and_spoils_no_chunk() {
+    let cluster = Cluster::new();
+    let stores = cluster.balancer("lb", &[OLD]).await;
+    let parcel = cluster.parcel(&stores, "one");
+    let path = cluster.path("lb").join(parcel.to_string());
+    let intact = fs::read_to_string(&path).unwrap();
+
+    fs::write(&path, intact.replace("one", "two")).unwrap();
+    assert!(stores.share(&[parcel]).await.unwrap_err().description().contains("damaged"));
+    assert_eq!(stores.damaged().get(), Some(parcel));
+
+    fs::write(&path, intact).unwrap();
+    stores.share(&[parcel]).await.unwrap();
+    assert!(cluster.has(parcel, OLD).await);
 }

@@ -3,10 +3,12 @@
 //! Chunk 0 has the [`Head`], and the others have the parcel's bytes. The head is written last, so a download begins only
 //! after an upload has ended.
 
-use std::io::Write as _;
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use scrimp_model::Failure;
 use scrimp_model::key::ClusterKey;
 use scrimp_release::digest::Digest;
@@ -16,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Stores;
 use super::cipher::{Cipher, FileId, TAG_BYTES, file_id};
-use crate::parcels::{Label, Parcel, ParcelError, Stored};
+use crate::parcels::{Label, PIECE_BYTES, Parcel, ParcelError, Stored};
 
 /// The number of a parcel's bytes in each chunk but the last.
 pub(super) const PLAIN_BYTES: u64 = 2 * 1024 * 1024;
@@ -72,11 +74,13 @@ impl<'a> Transfer<'a> {
         let Stored { file, size, label } = on_disk(move || Ok(parcels.open(parcel)?)).await?;
         let file = Arc::new(file);
 
-        for Span { index, offset, length } in spans(size) {
-            if size_of(present, index) == Some((length + TAG_BYTES) as u64) {
-                continue;
-            }
+        let is_missing = |span: &Span| size_of(present, span.index) != Some((span.length + TAG_BYTES) as u64);
+        let missing: Vec<Span> = spans(size).filter(is_missing).collect();
+        if !missing.is_empty() {
+            self.check(Arc::clone(&file)).await?;
+        }
 
+        for Span { index, offset, length } in missing {
             let _permit = self.stores.0.memory.acquire().await;
             let (file, cipher) = (Arc::clone(&file), self.cipher.clone());
             // Allocate here: the allocator would keep a chunk's memory for each blocking thread.
@@ -94,6 +98,15 @@ impl<'a> Transfer<'a> {
             self.write(0, self.cipher.seal(0, head)).await?;
         }
         Ok(())
+    }
+
+    /// Fails if the disk has changed the parcel. A wrong chunk of the right size would stay in the store for good.
+    async fn check(&self, file: Arc<File>) -> Result<(), Failure> {
+        if on_disk(move || Ok(digest_of(&file)?)).await? == self.parcel {
+            return Ok(());
+        }
+        self.stores.0.damaged.send_replace(Some(self.parcel));
+        Err(Failure::new("this balancer's copy of a release is damaged", "check its disk, and try again"))
     }
 
     /// Downloads the parcel, verifies it, and keeps it. Returns `None` if the store does not have it.
@@ -140,6 +153,18 @@ impl<'a> Transfer<'a> {
         let text = format!("clusters/{}/parcels/{name} is missing or damaged", self.stores.cluster());
         Failure::new(text, "delete that object. If no machine has the release any more, deploy the site again")
     }
+}
+
+fn digest_of(file: &File) -> io::Result<Digest> {
+    let (mut hash, mut piece) = (Context::new(&SHA256), Vec::with_capacity(PIECE_BYTES));
+    while file.take(PIECE_BYTES as u64).read_to_end(&mut piece)? > 0 {
+        hash.update(&piece);
+        piece.clear();
+    }
+
+    let mut digest = Digest([0; _]);
+    digest.0.copy_from_slice(hash.finish().as_ref());
+    Ok(digest)
 }
 
 fn size_of(chunks: &[Chunk], index: u32) -> Option<u64> {
