@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -18,8 +18,8 @@ pub struct S3 {
     /// The data directory. It is in memory, because `weed mini` stores nothing on a disk that is 99 % full, and has no
     /// option to change that.
     data: tempfile::TempDir,
-    /// A random loopback address for this server alone, so that no other test can take its ports while it is stopped.
-    ip: Ipv4Addr,
+    /// An address for this server alone, so that no other test can take its ports while it is stopped.
+    ip: IpAddr,
     /// The ports of SeaweedFS's services. [`S3::arguments`] shows which is which.
     ports: [u16; 10],
     _ports_lock: File,
@@ -29,6 +29,11 @@ pub struct S3 {
 impl S3 {
     /// Starts a server with an empty bucket, and waits until it is ready.
     pub fn start() -> Self {
+        Self::start_at(Ipv4Addr::new(127, fastrand::u8(1..100), fastrand::u8(..), fastrand::u8(1..255)).into())
+    }
+
+    /// Like [`S3::start`], at an IPv4 address of this thread's host.
+    pub fn start_at(ip: IpAddr) -> Self {
         let directory = tempfile::tempdir().expect("a directory for the S3 server");
         let data = tempfile::tempdir_in("/dev/shm").expect("a directory in /dev/shm for the S3 server's data");
 
@@ -38,7 +43,6 @@ impl S3 {
             fs::write(directory.path().join(name), profile).expect("credentials");
         }
 
-        let ip = Ipv4Addr::new(127, fastrand::u8(1..100), fastrand::u8(..), fastrand::u8(1..255));
         let (ports, _ports_lock) = reserve_ports();
         let mut server = Self { directory, data, ip, ports, _ports_lock, server: None };
         server.restart();
