@@ -4,6 +4,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use scrimp_sys::permissions::{Untrusted, changeable_part};
 use scrimp_sys::program;
 use tracing::{info, warn};
 
@@ -30,7 +31,7 @@ impl Executable {
         found.is_some() && found != self.refused && found != Stamp::of(Path::new("/proc/self/exe"))
     }
 
-    /// Becomes the new binary, if there is one. Returns if that is incomplete, or too old to be an applier.
+    /// Becomes the new binary, if there is one. Returns if that is incomplete, too old to be an applier, or not root's.
     pub(crate) async fn upgrade_if_replaced(&mut self) {
         if !self.is_replaced() {
             return;
@@ -38,6 +39,11 @@ impl Executable {
         self.refused = Stamp::of(&self.path);
 
         let path = self.path.display();
+        if !matches!(changeable_part(&self.path, Untrusted::Others), Ok(None)) {
+            warn!("another user than root can change {path}, so the old version keeps running");
+            return;
+        }
+
         let mut check = tokio::process::Command::new(&self.path);
         let help = program::capture(check.args(["applier", "--help"]), CHECK_TIMEOUT, 0).await;
         if matches!(help, Ok(Some(output)) if output.status.success()) {
@@ -47,5 +53,26 @@ impl Executable {
         } else {
             warn!("`{path} applier` does not work, so the old version keeps running");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn binary_that_others_can_change_is_not_run() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("scrimp");
+        fs::write(&path, "#!/bin/sh\ntouch \"$0.ran\"\nexit 1\n").unwrap();
+        fs::set_permissions(&path, Permissions::from_mode(0o777)).unwrap();
+
+        let mut executable = Executable { path: path.clone(), refused: None };
+        assert!(executable.is_replaced());
+        executable.upgrade_if_replaced().await;
+        assert!(!executable.is_replaced() && !path.with_extension("ran").exists());
     }
 }

@@ -9,7 +9,7 @@ use scrimp_depot::parcels::{Parcel, ParcelError};
 use scrimp_model::Failure;
 use scrimp_model::name::{NodeName, SiteName};
 use scrimp_release::digest::Digest;
-use scrimp_release::rollout::{Id, Job, JobResult, Release};
+use scrimp_release::rollout::{Id, Job, JobResult, Release, Removal};
 use scrimp_release::selector::Identity;
 use scrimp_release::signed::{Code, Refusal};
 use scrimp_sys::program;
@@ -27,7 +27,7 @@ use crate::secrets::Secrets;
 use crate::state::State;
 use crate::task::{Change, EXIT_FIXED_PORT, Task, Unpacked};
 use crate::transfer::{self, Fetch};
-use crate::{Hooks, blocking, disk_failure};
+use crate::{Hooks, blocking, disk_failure, machine};
 
 /// Time limit of a job, without its watch. It ends before a balancer gives up, so that the user learns the reason.
 const TIME_LIMIT: Duration = Duration::from_mins(55);
@@ -74,6 +74,7 @@ impl Worker {
     }
 
     async fn execute(&self, job: Job) -> Result<JobResult, Failure> {
+        (self.context.hooks.machine)()?.check(&self.context.identity, machine::has_consent())?;
         match job {
             Job::Stage { release, balancer } => {
                 let unpacked = self.stage(&release, balancer.as_ref()).await?;
@@ -90,17 +91,31 @@ impl Worker {
                 let watch = watch.filter(|watch| watch.as_millis() > 0).map(|watch| watch.min(WATCH_MAX));
                 self.change(Change::Activate { release, watch }).await?;
             }
-            Job::Remove { deletion } => {
-                if let Some(deletion) = deletion
-                    && !matches!(self.obtain(deletion, None).await?, Parcel::Deletion(_))
-                {
-                    return Err(other_kind("a deletion"));
-                }
+            Job::Remove(removal) => {
+                self.verify_removal(removal).await?;
                 self.change(Change::Remove).await?;
             }
+            Job::Withdraw => self.change(Change::Withdraw).await?,
             Job::Restore => self.change(Change::Restore).await?,
         }
         Ok(JobResult::Done)
+    }
+
+    async fn verify_removal(&self, removal: Removal) -> Result<(), Failure> {
+        match removal {
+            Removal::Undone => Ok(()),
+            Removal::Deleted(parcel) => {
+                matches!(self.obtain(parcel, None).await?, Parcel::Deletion(_)).ok_or_else(|| other_kind("a deletion"))
+            }
+            Removal::Dropped(code) => {
+                let chain = self.context.deployers.chain()?;
+                let machines = code.signed_machines.and_then(|signed| signed.verify(&chain, &self.site).ok());
+                machines.is_some_and(|machines| machines.matches(&self.context.identity).is_none()).ok_or_else(|| {
+                    let text = "the site stays, because no deployer has signed that it leaves this machine";
+                    Failure::new(text, "deploy the site again, or run `scrimp delete` on this machine")
+                })
+            }
+        }
     }
 
     /// Verifies a release, and does what is still missing of: fetch, unpack and prepare.
@@ -115,6 +130,10 @@ impl Worker {
         }
 
         let variables = match release.variables {
+            None if code.needs_variables => {
+                let text = "the code is signed to run with variables, and the release has none";
+                return Err(Failure::new(text, "deploy the commit with --env"));
+            }
             None => Vec::new(),
             Some(parcel) => match self.obtain(parcel, balancer).await? {
                 Parcel::Variables(variables) => variables.content().file().to_vec(),
@@ -131,8 +150,8 @@ impl Worker {
             return Err(failure);
         }
 
-        let (site_file, migrate) = (code.site_file.clone(), code.migrate.clone());
-        Ok(Unpacked { id: release.id.0, directory: directory.path, site_file, variables, migrate })
+        let Code { site_file, migrate, deadline, .. } = code.clone();
+        Ok(Unpacked { id: release.id.0, directory: directory.path, site_file, variables, migrate, deadline })
     }
 
     /// Returns a parcel that is signed for this site. Fetches it if this machine has no intact copy.
@@ -189,7 +208,7 @@ impl Worker {
     async fn run_task(&self, change: Change) -> Result<Exit, Failure> {
         let variables = match &change {
             Change::Check(release) | Change::Activate { release, .. } => release.variables.clone(),
-            Change::Remove | Change::Restore => Vec::new(),
+            Change::Remove | Change::Withdraw | Change::Restore => Vec::new(),
         };
         let task = Task { site: self.site.clone(), change };
         let input = serde_json::to_vec(&task).map_err(|error| error.to_string())?;

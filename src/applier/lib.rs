@@ -14,6 +14,8 @@ mod deployers;
 mod executable;
 mod job;
 mod link;
+mod machine;
+mod refusal;
 mod releases;
 mod secrets;
 mod service;
@@ -32,12 +34,15 @@ use rustix::fs::Mode;
 use scrimp_config::{CANDIDATES, DEPLOY_LOCK};
 use scrimp_model::Failure;
 use scrimp_model::name::SiteName;
+use scrimp_release::wire::Hello;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use crate::deployers::Deployers;
 use crate::executable::Executable;
+pub use crate::machine::{CONSENT_FILE, Machine};
 pub use crate::state::ByHand;
 use crate::state::State;
 
@@ -49,6 +54,8 @@ const TICK: Duration = Duration::from_secs(1);
 pub struct Hooks {
     /// Returns the admin sockets at which a node of this machine may listen, the backend's first.
     pub sockets: fn() -> Vec<PathBuf>,
+    /// Reads what root's files say about this machine.
+    pub machine: fn() -> Result<Machine, Failure>,
     /// Returns the values of the variables that a site has on this machine, and of those in a new `SITE.env`.
     pub values: fn(&SiteName, &[u8]) -> Vec<String>,
 }
@@ -70,20 +77,25 @@ pub async fn run(hooks: Hooks) -> Result<(), Failure> {
 
     let stopping = stop_on_signal().map_err(|error| Failure::of(&error).context("cannot handle signals"))?;
     let mut executable = Executable::current();
-    let mut complaint = None;
+    let (mut complaint, mut refusing) = (None, None);
 
     while !stopping.is_cancelled() {
         executable.upgrade_if_replaced().await;
 
         let state = State::default();
         match Deployers::read(Path::new(scrimp_trust::FILE), &state) {
+            Ok(Some(deployers)) if !machine::has_consent() && (hooks.machine)().is_ok_and(|it| it.is_balancer) => {
+                (complaint, refusing) = (None, None);
+                stopping.run_until_cancelled(wait_for_consent(hooks, &deployers, &executable)).await;
+            }
             Ok(Some(deployers)) => {
-                complaint = None;
+                (complaint, refusing) = (None, None);
                 let _only_service = state.lock()?;
                 stopping.run_until_cancelled(wait_for_earlier_task()).await;
                 service::run(hooks, state, deployers, &executable, &stopping).await?;
             }
             found => {
+                refusing.get_or_insert_with(|| refuse(hooks, Hello::NoDeployers));
                 let failure = found.err();
                 if complaint.replace(failure.clone()).as_ref() != Some(&failure) {
                     match failure {
@@ -96,6 +108,20 @@ pub async fn run(hooks: Hooks) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Tells the balancers why this machine takes no release, until the result is dropped.
+fn refuse(hooks: Hooks, reason: Hello) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(tokio::spawn(refusal::run(hooks.sockets, reason)))
+}
+
+/// Keeps a balancer's machine from all releases, until root changes that, its deployers or the binary.
+async fn wait_for_consent(hooks: Hooks, deployers: &Deployers, executable: &Executable) {
+    info!("this machine is a balancer's, so it takes no release until `scrimp init --backend`");
+    let _refusing = refuse(hooks, Hello::NoBackend);
+    while !machine::has_consent() && !deployers.is_outdated() && !executable.is_replaced() {
+        tokio::time::sleep(TICK).await;
+    }
 }
 
 fn stop_on_signal() -> io::Result<CancellationToken> {

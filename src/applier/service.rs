@@ -21,7 +21,7 @@ use crate::job::{self, Context, Worker};
 use crate::link::{self, Link};
 use crate::session::{Event, Session};
 use crate::state::State;
-use crate::{Hooks, TICK, blocking, disk_failure};
+use crate::{Hooks, TICK, blocking, disk_failure, machine};
 
 /// Maximum number of balancers with a session.
 const SESSIONS_MAX: usize = 64;
@@ -43,6 +43,8 @@ struct Service {
     core: Applier,
     context: Arc<Context>,
     stopping: CancellationToken,
+    /// Whether root's consent was there at the start.
+    had_consent: bool,
     peers: BTreeMap<NodeName, Peer>,
     last_serial: u64,
     events: mpsc::Sender<(u64, Event)>,
@@ -64,12 +66,13 @@ pub(crate) async fn run(
     executable: &Executable,
     stopping: &CancellationToken,
 ) -> Result<(), Failure> {
+    let had_consent = machine::has_consent();
     let (link_sender, mut link): (_, Link) = watch::channel(None);
     let _following = AbortOnDropHandle::new(tokio::spawn(link::follow(hooks.sockets, link_sender)));
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-    // Only a node knows by which name releases address this machine.
+    // The balancers know this machine by the name of its node. Each job checks that against root's files.
     let identity = loop {
         if stopping.is_cancelled() || executable.is_replaced() || deployers.is_outdated() {
             return Ok(());
@@ -88,6 +91,7 @@ pub(crate) async fn run(
         core: Applier::new(identity.clone(), state.load()?),
         context: Arc::new(Context { hooks, state, deployers, link: link.clone(), identity }),
         stopping: stopping.clone(),
+        had_consent,
         peers: BTreeMap::new(),
         last_serial: 0,
         events,
@@ -128,7 +132,9 @@ pub(crate) async fn run(
 impl Service {
     fn is_outdated(&self) -> bool {
         let Context { deployers, link, identity, .. } = &*self.context;
-        deployers.is_outdated() || link.get().is_some_and(|node| node.membership.identity != *identity)
+        deployers.is_outdated()
+            || self.had_consent != machine::has_consent()
+            || link.get().is_some_and(|node| node.membership.identity != *identity)
     }
 
     /// Keeps one session with each running balancer.
@@ -251,7 +257,8 @@ impl Service {
         match &job {
             Job::Stage { release, .. } => info!("{site}: preparing release {}", release.number),
             Job::Activate { release, .. } => info!("{site}: deploying release {}", release.number),
-            Job::Remove { .. } => info!("{site}: removing the site"),
+            Job::Remove(_) => info!("{site}: removing the site"),
+            Job::Withdraw => info!("{site}: taking the outdated release out of rotation"),
             Job::Restore => info!("{site}: returning to the site that was deployed by hand"),
         }
 

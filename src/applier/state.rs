@@ -9,11 +9,11 @@
 //! | `sites/SITE/managed` | exists while a deploy by hand is refused |
 //! | `sites/SITE/parcels` | the site's parcels |
 
-use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use scrimp_config::{ETC, SITES_D, SiteFile, VariableFiles};
 use scrimp_depot::parcels::Parcels;
@@ -54,6 +54,9 @@ pub struct ByHand {
     pub text: String,
     /// The saved environment file.
     pub variables: String,
+    /// The deadline of the release that takes it over. Its own was not saved, and its programs are likely the same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deadline: Option<Duration>,
 }
 
 impl Default for State {
@@ -124,9 +127,14 @@ impl State {
 
     /// Reads what is on the machine now.
     pub(crate) fn local(&self) -> io::Result<Local> {
-        let names = site_names(&Path::new(ETC).join(SITES_D), ".toml")?;
-        let sites: BTreeMap<_, _> = names.into_iter().map(|site| (site.clone(), installed(&site))).collect();
-        Ok(Local { sites, parcels: self.sites()?.iter().flat_map(|site| self.parcels(site).list()).collect() })
+        let parcels = self.sites()?.iter().flat_map(|site| self.parcels(site).list()).collect();
+        let mut local = Local { parcels, ..Local::default() };
+        for site in site_names(&Path::new(ETC).join(SITES_D), ".toml")? {
+            let (installed, is_withdrawn) = inspect(&site);
+            local.withdrawn.extend(is_withdrawn.then(|| site.clone()));
+            local.sites.insert(site, installed);
+        }
+        Ok(local)
     }
 
     fn by_hand(&self, site: &SiteName) -> Document {
@@ -182,11 +190,18 @@ impl ByHand {
 
 /// Returns what the machine runs under the name of a site.
 pub(crate) fn installed(site: &SiteName) -> Installed {
+    inspect(site).0
+}
+
+/// Like [`installed`], and also returns whether that is out of rotation.
+fn inspect(site: &SiteName) -> (Installed, bool) {
     let path = SiteFile::installed_path(site);
     match SiteFile::read(site, path.clone()) {
-        Ok(file) => describe(&file),
-        Err(_) if path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) => Installed::Nothing,
-        Err(_) => Installed::Unknown,
+        Ok(file) => (describe(&file), file.is_outdated()),
+        Err(_) if path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) => {
+            (Installed::Nothing, false)
+        }
+        Err(_) => (Installed::Unknown, false),
     }
 }
 

@@ -34,6 +34,8 @@ pub enum Change {
     },
     /// Drains and deletes the site.
     Remove,
+    /// Makes the site's applications the last backups. Its programs keep running.
+    Withdraw,
     /// Deploys the saved [`ByHand`](crate::ByHand) again.
     Restore,
 }
@@ -51,4 +53,6 @@ pub struct Unpacked {
     pub variables: Vec<u8>,
     /// The migration, for `sh -ec`.
     pub migrate: Option<String>,
+    /// The value of `--deadline`.
+    pub deadline: Option<Duration>,
 }

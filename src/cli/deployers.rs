@@ -208,7 +208,7 @@ fn choose(
 }
 
 /// Returns the credentials in this machine's key file.
-fn credentials(config: &Config) -> anyhow::Result<Credentials> {
+pub(crate) fn credentials(config: &Config) -> anyhow::Result<Credentials> {
     let path = config.cluster.key_path.as_deref();
     let path = path.context("this machine is in no cluster yet: run `scrimp join INVITATION`, without --deployers")?;
     Ok(match scrimp_config::read_key_file(path).map_err(|errors| anyhow!(errors.join("\n")))? {

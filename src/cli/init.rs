@@ -2,9 +2,11 @@
 
 use std::path::Path;
 
-use anyhow::anyhow;
-use scrimp_config::{Config, ETC, KeyFile, Machine, Purpose, SiteFile, args};
+use anyhow::{Context as _, anyhow};
+use scrimp_applier::CONSENT_FILE;
+use scrimp_config::{Config, ETC, KeyFile, Machine, Purpose, SITES_D, SiteFile, args};
 use scrimp_model::member::Role;
+use scrimp_sys::state_file;
 
 use super::setup::{self, Setup, ports, program, services};
 use super::{ExitReason, deployers, print};
@@ -31,10 +33,13 @@ pub(super) async fn run(args: &args::Init) -> Result<(), ExitReason> {
     };
 
     let mut setup = match setup::main_file() {
-        Some(file) => keep(&file, site.as_ref(), &given, has_key).await?,
+        Some(file) => keep(args, &file, site.as_ref(), &given, has_key).await?,
         None => create(args, site.as_ref(), &given, has_key).await?,
     };
     setup.is_first = true;
+    if args.backend {
+        allow_releases()?;
+    }
 
     if let Some(keys) = keys {
         deployers::begin(chain, keys).await?;
@@ -44,6 +49,23 @@ pub(super) async fn run(args: &args::Init) -> Result<(), ExitReason> {
 
     let next = "Next step: run `scrimp invite` here. It prints the invitation with which another machine joins.";
     services::start(&setup, &format!("{}\n{next}", ports::to_open(&setup))).await
+}
+
+/// Lets the applier run releases on this balancer's machine.
+fn allow_releases() -> Result<(), ExitReason> {
+    let text = "# Written by `scrimp init --backend`. While this file exists, this balancer takes releases.\n";
+    let written = state_file::write_atomic(Path::new(CONSENT_FILE), text.as_bytes(), 0o644);
+    written.with_context(|| format!("cannot write {CONSENT_FILE}"))?;
+    print(&format!("wrote {CONSENT_FILE}. This machine takes releases, so each deployer can read the cluster key."))
+}
+
+/// Returns the nodes that this machine needs.
+fn nodes(args: &args::Init, config: &Config) -> Setup {
+    let mut setup = Setup::new(Role::Balancer, config);
+    if args.backend && !setup.roles.contains(&Role::Backend) {
+        setup.roles.push(Role::Backend);
+    }
+    setup
 }
 
 /// Returns whether this machine has a cluster key already. Fails if it has the key of a backend.
@@ -74,7 +96,7 @@ async fn create(
         ..Machine::new(Role::Balancer, &given.cluster.name)
     });
 
-    let setup = Setup::new(Role::Balancer, given);
+    let setup = nodes(args, given);
     setup.check(given).await?;
     ports::check_web().map_err(|taken| {
         anyhow!(
@@ -92,7 +114,13 @@ async fn create(
 
 /// Keeps the existing configuration in `file`, and creates a cluster key if there is none. Fails if a command-line
 /// argument conflicts with that configuration.
-async fn keep(file: &Path, site: Option<&SiteFile>, given: &Config, has_key: bool) -> Result<Setup, ExitReason> {
+async fn keep(
+    args: &args::Init,
+    file: &Path,
+    site: Option<&SiteFile>,
+    given: &Config,
+    has_key: bool,
+) -> Result<Setup, ExitReason> {
     let file = file.display();
     let no_flags = args::Common::default();
     let written = setup::load(&no_flags, None, Purpose::Inspect)?;
@@ -114,7 +142,7 @@ async fn keep(file: &Path, site: Option<&SiteFile>, given: &Config, has_key: boo
         .into());
     }
 
-    let setup = Setup::new(Role::Balancer, &written);
+    let setup = nodes(args, &written);
     if has_key {
         print(&format!("{file} and the cluster key exist, and stay as they are."))?;
     } else {
@@ -123,6 +151,10 @@ async fn keep(file: &Path, site: Option<&SiteFile>, given: &Config, has_key: boo
         setup::write(Some(&scrimp_config::keygen()), None, None)?;
     }
 
+    // A backend starts only with a site, or with a directory for sites.
+    if args.backend {
+        setup::create_directory(&Path::new(ETC).join(SITES_D))?;
+    }
     for role in &setup.roles {
         setup::load(&no_flags, None, Purpose::Check(Some(*role)))?;
     }

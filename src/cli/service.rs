@@ -36,6 +36,12 @@ impl Unit {
         UNIT_DIRECTORIES.iter().any(|directory| Path::new(directory).join(name).exists())
     }
 
+    /// Returns whether the administrator has masked the unit with this file name: it is empty, or a link to `/dev/null`.
+    pub(super) fn is_masked(name: &str) -> bool {
+        let unit = UNIT_DIRECTORIES.iter().find_map(|directory| Path::new(directory).join(name).metadata().ok());
+        unit.is_some_and(|unit| unit.len() == 0)
+    }
+
     /// Reads the unit of a role. Returns `None` if it is not installed.
     pub(super) fn of(role: Role) -> Option<Self> {
         let name = name(role);

@@ -163,6 +163,7 @@ rollback. The demo counts these separately. The balancer must have no problem at
 Examples:
   scrimp init
   scrimp init --deployers /root/.ssh/authorized_keys            also on a balancer that runs already
+  scrimp init --backend                                         lets any balancer run releases
   scrimp init --seed 's3://bucket/prefix?region=eu-west-1'      tests the access to the bucket first
   scrimp init --app web:auto,domain=example.com -- ./server     a whole site on one machine
   scrimp init --app site:auto,domain=example.com,files=/srv/site
@@ -193,7 +194,8 @@ configuration again.")]
     /// Run the root service that verifies and applies the cluster's releases
     #[command(after_help = "\
 The packages run this as the service scrimp-applier. It opens no port, and reaches the balancers
-through the node on this machine. It does nothing until /etc/scrimp/deployers exists.
+through the node on this machine. It does nothing until /etc/scrimp/deployers exists, and on a
+balancer's machine until `scrimp init --backend`.
 
 It unpacks releases into /srv/SITE/releases, and keeps its state in /var/lib/scrimp-applier.")]
     Applier,
@@ -583,6 +585,9 @@ pub struct Init {
     /// Let the public SSH keys in this file deploy sites to the cluster, as root
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub deployers: Option<PathBuf>,
+    /// Also run a backend that takes releases. Each deployer can then read the cluster key
+    #[arg(long)]
+    pub backend: bool,
     /// The first site of this machine.
     #[command(flatten)]
     pub site: SiteOptions,

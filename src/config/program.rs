@@ -370,6 +370,10 @@ impl ProgramTables {
             if let Some(files) = &mut app.files {
                 files.release = site.and_then(Site::release_name);
             }
+            // An election decides which machine serves a database.
+            if site.is_some_and(|site| site.is_outdated) && !app.app.is_database() {
+                app.app.settings_mut().priority = u16::MAX;
+            }
 
             match &app.program {
                 Some(name) => self.check_reference(name, site.map(|site| &site.name), position, config_errors),

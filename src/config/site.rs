@@ -5,7 +5,8 @@
 //! through the new site file, so one rename of that file applies both.
 //!
 //! Version 0.10.0 refuses other keys in that table. So the fingerprint of the release's files is in a comment, and an
-//! edit of those files is recorded as a new id.
+//! edit of those files is recorded as a new id. Only the applier adds a key, while its machine cannot run the current
+//! release.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -32,6 +33,9 @@ const FINGERPRINT_PREFIX: &str = "# Fingerprint of the release's files: ";
 
 /// The start of the comment that has the id of a release that the applier has deployed.
 const CLUSTER_RELEASE_PREFIX: &str = "# Release of the cluster: ";
+
+/// The end of a site that is out of rotation.
+const OUTDATED: &str = "\noutdated = true\n";
 
 /// The file in [`CANDIDATES`] whose lock prevents concurrent changes to the sites.
 pub const DEPLOY_LOCK: &str = "lock";
@@ -129,6 +133,19 @@ impl SiteFile {
         u64::from_str_radix(lines.find_map(|line| line.strip_prefix(CLUSTER_RELEASE_PREFIX))?, 16).ok()
     }
 
+    /// Makes the applications of a deployed site the last backups, because other machines run the current release.
+    pub fn set_outdated(&mut self) {
+        if !self.is_outdated() {
+            self.text += OUTDATED;
+        }
+    }
+
+    /// Returns whether [`Self::set_outdated`] has marked the site.
+    #[must_use]
+    pub fn is_outdated(&self) -> bool {
+        self.text.ends_with(OUTDATED)
+    }
+
     fn release_table(&self) -> ReleaseTable {
         let ignored = ErrorCollector::default();
         read_release(Section::new(self.parse(&ignored).root, &ignored).section("release"))
@@ -178,6 +195,8 @@ pub(super) struct Site<'n> {
     pub(super) variables: Vec<PathBuf>,
     /// The site's id, if it begins with [`EDIT_ID_PREFIX`].
     pub(super) edit_id: Option<String>,
+    /// Whether the site is out of rotation: see [`SiteFile::set_outdated`].
+    pub(super) is_outdated: bool,
 }
 
 impl Site<'_> {
@@ -262,22 +281,33 @@ fn open<'n>(
     let variables = vec![candidate, staged, installed];
     let edit_id = release.variables_id.filter(|id| id.starts_with(EDIT_ID_PREFIX));
     let root = Section::new(tree, config_errors);
-    Site { name, path, root, is_fully_parsed, release: release.directory, variables, edit_id }
+    Site {
+        name,
+        path,
+        root,
+        is_fully_parsed,
+        release: release.directory,
+        variables,
+        edit_id,
+        is_outdated: release.is_outdated,
+    }
 }
 
 /// The table `[release]` of a site.
 struct ReleaseTable {
     directory: Option<PathBuf>,
     variables_id: Option<String>,
+    is_outdated: bool,
 }
 
 fn read_release(mut section: Section<'_>) -> ReleaseTable {
     let directory = section.take("directory", value::path);
     // The id becomes part of a file name, so allow only the characters of an application's name.
     let id = section.take("variables", value::parse::<AppName>);
+    let is_outdated = section.take("outdated", value::boolean).unwrap_or_default();
     section.finish();
 
-    ReleaseTable { directory, variables_id: id.map(String::from) }
+    ReleaseTable { directory, variables_id: id.map(String::from), is_outdated }
 }
 
 /// Resolves the relative paths in a list of tables, and in their rules, against the directory `release`.

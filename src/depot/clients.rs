@@ -7,7 +7,7 @@ use std::time::Duration;
 use scrimp_model::Failure;
 use scrimp_model::pass::{Origin, Pass};
 use scrimp_release::digest::Digest;
-use scrimp_release::rollout::{Machine, Orders};
+use scrimp_release::rollout::{Machine, Orders, Presence};
 use scrimp_release::wire::{self, Hello, Holdings, Reply, ToApplier, ToBalancer};
 use scrimp_sys::descriptors;
 use scrimp_sys::watch::Watched as _;
@@ -84,7 +84,9 @@ async fn serve_one(depot: &Depot, client: ReleaseClient, slot: Slot) -> Result<(
     }
 
     let result = match hello {
-        Hello::Session => return Ok(session(depot, stream, pass, slot).await?),
+        Hello::Session => return Ok(session(depot, stream, pass, slot, Presence::Ready).await?),
+        Hello::NoDeployers => return Ok(session(depot, stream, pass, slot, Presence::NoDeployers).await?),
+        Hello::NoBackend => return Ok(session(depot, stream, pass, slot, Presence::NoBackend).await?),
         Hello::Fetch { parcel, offset } => fetch(depot, &mut stream, &pass, parcel, offset).await,
         Hello::Give { parcel, site, size, signature } => {
             give(depot, &mut stream, has_key, (parcel, size), Label { site, signature }).await
@@ -116,9 +118,16 @@ async fn fetch(
     (pass.origin == Origin::ClusterKey || may_fetch())
         .ok_or_else(|| Failure::from("it has no such release for this machine"))?;
 
-    let stored = depot.open_parcel(parcel).await?;
-    send(stream, &Reply::Parcel { size: stored.size, signature: stored.label.signature.clone() }).await?;
-    Ok(depot.send_parcel(stream, stored, offset).await?)
+    let sent = async {
+        let stored = depot.open_parcel(parcel).await?;
+        send(stream, &Reply::Parcel { size: stored.size, signature: stored.label.signature.clone() }).await?;
+        depot.send_parcel(stream, stored, offset).await.map_err(TransferError::Broken)
+    };
+    let result = sent.await;
+
+    // The receiver does not say what it has found. Checking only now delays no intact parcel.
+    depot.check_parcel(parcel).await;
+    result
 }
 
 /// Takes any signed parcel from a node that `has_key`, and from others only one that this balancer misses.
@@ -161,11 +170,17 @@ impl Drop for Open<'_> {
     }
 }
 
-async fn session(depot: &Depot, stream: ReleaseStream, pass: Arc<Pass>, slot: Slot) -> io::Result<()> {
+async fn session(
+    depot: &Depot,
+    stream: ReleaseStream,
+    pass: Arc<Pass>,
+    slot: Slot,
+    presence: Presence,
+) -> io::Result<()> {
     let open = Open { depot, machine: machine_of(&pass), id: rand::random() };
     let (orders, orders_rx) = watch::channel(Orders::default());
     let (wanted, wanted_rx) = mpsc::channel(WANTED_MAX);
-    let has_room = depot.update(|state| state.open(Session { id: open.id, pass, orders, wanted }));
+    let has_room = depot.update(|state| state.open(Session { id: open.id, pass, presence, orders, wanted }));
     has_room.ok_or_else(|| io::Error::other("there are too many sessions"))?;
 
     let (reader, writer) = tokio::io::split(stream);

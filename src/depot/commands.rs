@@ -1,6 +1,6 @@
 //! Executes `scrimp publish` and `scrimp rollback`. Once its input is read, a command does not depend on its user.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -9,22 +9,27 @@ use scrimp_model::name::SiteName;
 use scrimp_release::digest::Digest;
 use scrimp_release::rollout::{self, Command, Deploy, Id, Outcome, Presence, Progress, Refusal};
 use scrimp_release::selector::{Match, Selector};
-use scrimp_release::signed::{self, Chain, Content, DeployVariables, Deployer, Request, RequestError, Verified};
-use scrimp_release::wire::Holdings;
+use scrimp_release::signed::{
+    self, Chain, Content, DeployVariables, Keeps, Request, RequestError, StoredMachines, Verified,
+};
 use scrimp_report::releases::{ReleaseAction, ReleaseReply, ReleaseRequest, Upload};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use crate::contents::Fingerprints;
+use crate::deployers::name_of;
 use crate::disk::write_failure;
 use crate::facts::fingerprints;
 use crate::parcels::Parcel;
 use crate::state::{Trouble, Waiting};
-use crate::{Depot, blocking, copies, peers};
+use crate::{Depot, blocking, copies, deployers};
 
 /// Maximum number of commands that upload, wait or run.
 const COMMANDS_MAX: usize = 64;
+
+/// Time in which an applier notices that its machine has got deployers, and connects again.
+const NOTICE_TIME: Duration = Duration::from_secs(2);
 
 /// Executes each command in a task of its own.
 pub(crate) async fn serve(depot: &Arc<Depot>, mut requests: mpsc::Receiver<ReleaseRequest>) {
@@ -40,13 +45,13 @@ pub(crate) async fn serve(depot: &Arc<Depot>, mut requests: mpsc::Receiver<Relea
             continue;
         }
 
-        let mut job = Job { depot: Arc::clone(depot), progress, stored: Vec::new() };
+        let mut job = Job { depot: Arc::clone(depot), progress, stored: BTreeMap::new() };
         tasks.spawn(async move {
             let result = job.run(action).await;
 
             // The parcels of a command that has failed must not fill the disk.
             let Job { depot, stored, .. } = job;
-            blocking(move || stored.into_iter().for_each(|parcel| depot.discard(parcel, Duration::MAX))).await;
+            blocking(move || stored.into_keys().for_each(|parcel| depot.discard(parcel, Duration::MAX))).await;
             let _ = reply.send(result);
         });
     }
@@ -56,8 +61,8 @@ pub(crate) async fn serve(depot: &Arc<Depot>, mut requests: mpsc::Receiver<Relea
 struct Job {
     depot: Arc<Depot>,
     progress: mpsc::Sender<Progress>,
-    /// The parcels that came with it.
-    stored: Vec<Digest>,
+    /// The parcels that came with it, each with the fingerprint of its signer.
+    stored: BTreeMap<Digest, String>,
 }
 
 impl Job {
@@ -73,10 +78,10 @@ impl Job {
         };
         match self.read(upload).await? {
             Request::Ask { site, machines } => self.ask(site.as_ref(), machines.as_ref()),
-            Request::Deploy { code, variables, watch } => self.deploy(code, variables, watch).await,
+            Request::Deploy { code, machines, variables, watch } => self.deploy(code, machines, variables, watch).await,
             Request::Env { variables, watch } => {
                 let digest = self.store_variables(&variables).await?;
-                let deploy = deploy_of(&variables, None, rollout::Variables::Replace(digest), watch);
+                let deploy = self.deploy_of(&variables, None, rollout::Variables::Replace(digest), watch);
                 self.submit(variables.site().clone(), deploy, None).await
             }
             Request::Delete { deletion, parcel } => {
@@ -84,7 +89,7 @@ impl Job {
                 self.store(parcel, &deletion, Parcel::Deletion).await?;
                 self.submit(site, Command::Delete(digest), None).await
             }
-            Request::Deployers(chain) => self.change_deployers(&chain).await,
+            Request::Deployers(chain) => deployers::change(&self.depot, &chain).await,
         }
     }
 
@@ -124,9 +129,11 @@ impl Job {
         let chain = self.chain()?;
         let state = self.depot.state.lock();
         let record = site.and_then(|site| state.balancer.records().get(site));
-        let is_released = record.is_some_and(|sealed| sealed.record().current().is_some());
-        let keeps = if site.is_some() { BTreeSet::new() } else { state.balancer.parcels() };
-        signed::reply(&chain, is_released, &keeps).map(ReleaseReply::Asked).map_err(|error| error.to_string().into())
+        let current = record.and_then(|sealed| sealed.record().current());
+        let has_variables = current.is_some_and(|release| release.variables.is_some());
+        let keeps = if site.is_some() { Keeps::default() } else { deployers::keeps(&state, &chain) };
+        let reply = signed::reply(&chain, current.is_some(), has_variables, &keeps);
+        reply.map(ReleaseReply::Asked).map_err(|error| error.to_string().into())
     }
 
     /// Returns why a deploy to these machines would be refused whatever its site file says.
@@ -146,11 +153,12 @@ impl Job {
     async fn deploy(
         &mut self,
         code: Box<Verified<signed::Code>>,
+        signed_machines: Box<StoredMachines>,
         variables: DeployVariables,
         watch: Option<Duration>,
     ) -> Result<ReleaseReply, Failure> {
         let (site, digest) = (code.site().clone(), code.digest());
-        self.stored.push(digest);
+        self.stored.insert(digest, code.signer().fingerprint());
         self.depot.admit(digest, Some(Parcel::Code(code.clone()))).await?;
 
         let (variables, local) = match variables {
@@ -165,9 +173,17 @@ impl Job {
 
         // The deployer may have been removed during the upload.
         code.check(&*self.chain()?).map_err(|refusal| refusal.to_string())?;
-        let signed::Code { machines, migrate, commit, .. } = code.content().clone();
-        let header = rollout::Code { digest, machines, migrates: migrate.is_some(), commit };
-        self.submit(site, deploy_of(&code, Some(header), variables, watch), local).await
+        let signed::Code { machines, migrate, commit, identity, deadline, .. } = code.content().clone();
+        let header = rollout::Code {
+            digest,
+            machines,
+            migrates: migrate.is_some(),
+            commit,
+            signed_machines: Some(signed_machines),
+            identity: Some(identity),
+            deadline,
+        };
+        self.submit(site, self.deploy_of(&code, Some(header), variables, watch), local).await
     }
 
     async fn store_variables(&mut self, variables: &Verified<signed::Variables>) -> Result<Digest, Failure> {
@@ -183,7 +199,7 @@ impl Job {
     ) -> Result<(), Failure> {
         verified.check(&*self.chain()?).map_err(|refusal| refusal.to_string())?;
         let (parcels, digest, verified) = (self.depot.parcels.clone(), verified.digest(), Box::new(verified.clone()));
-        self.stored.push(digest);
+        self.stored.insert(digest, verified.signer().fingerprint());
 
         let stored = blocking(move || parcels.store(&bytes, &verified).map(|()| wrap(verified))).await;
         self.depot.admit(digest, Some(stored.map_err(|error| self.depot.failure(error))?)).await
@@ -196,17 +212,12 @@ impl Job {
         command: Command,
         local: Option<Fingerprints>,
     ) -> Result<ReleaseReply, Failure> {
-        let (id, (outcome, ended)) = (Id(rand::random()), oneshot::channel());
-        let queued = self.depot.update(|state| {
-            state.balancer.submit(id, site.clone(), command, Instant::now())?;
-            state.commands.insert(id, Waiting { site: site.clone(), progress: self.progress.clone(), outcome });
-            Ok(())
-        });
-
-        let outcome = match queued {
-            Ok(()) => ended.await,
-            Err(refusal) => Ok(Outcome::Refused(refusal)),
-        };
+        let mut outcome = self.roll_out(&site, command.clone()).await;
+        if matches!(outcome, Ok(Outcome::Refused(Refusal::NoDeployers(_) | Refusal::NoBackend(_)))) {
+            // A script can deploy right after its `scrimp join --deployers` or `scrimp init --backend`.
+            tokio::time::sleep(NOTICE_TIME).await;
+            outcome = self.roll_out(&site, command).await;
+        }
 
         let state = self.depot.state.lock();
         let outcome = outcome.map_err(|_| {
@@ -223,62 +234,37 @@ impl Job {
         Ok(ReleaseReply::Ended { site, outcome, differing_variables })
     }
 
-    /// Puts a new list of deployers in force.
-    ///
-    /// Two lists with one number would split the cluster for good. So each goes first to the running balancer with the
-    /// lowest name, which takes only one of them.
-    async fn change_deployers(&self, new: &Chain) -> Result<ReleaseReply, Failure> {
-        self.check_keeps(new).await?;
+    /// Queues a command, and waits for its end. Fails if the depot has dropped it.
+    async fn roll_out(&self, site: &SiteName, command: Command) -> Result<Outcome, oneshot::error::RecvError> {
+        let (id, (outcome, ended)) = (Id(rand::random()), oneshot::channel());
+        let queued = self.depot.update(|state| {
+            state.balancer.submit(id, site.clone(), command, Instant::now())?;
+            state.commands.insert(id, Waiting { site: site.clone(), progress: self.progress.clone(), outcome });
+            Ok(())
+        });
 
-        let (depot, stored) = (&self.depot, new.stored());
-        let own_name = depot.gossip.credentials.get().pass.node.name.clone();
-        let first = peers::of(&depot.gossip.roster.get()).into_keys().next().filter(|peer| *peer < own_name);
-        if let Some(peer) = first {
-            let fix = "run the command again when that balancer responds or is down. It may have taken the list";
-            let offered = peers::exchange(depot, &peer, Holdings { chain: Some(stored.clone()), records: Vec::new() });
-            offered.await.map_err(|error| Failure::new(format!("the balancer {peer} has not agreed: {error}"), fix))?;
-        } else {
-            // An error shows below.
-            let _ = depot.save(|state| state.update_chain(&stored, false)).await?;
+        match queued {
+            Ok(()) => ended.await,
+            Err(refusal) => Ok(Outcome::Refused(refusal)),
         }
-
-        let is_in_force = self.chain()?.stored().verify(new.anchor()).is_ok();
-        is_in_force
-            .ok_or_else(|| Failure::new("another deployer has just changed the list", "run the command again"))?;
-
-        let deployers = new.deployers().iter().map(|key| format!("{} {}", key.fingerprint(), key.comment()));
-        let deployers = deployers.map(|line| line.trim_end().to_owned()).collect();
-        Ok(ReleaseReply::Deployers { number: new.number(), deployers, unshared: copies::share(depot, &[]).await.err() })
     }
 
-    /// Refuses a list that would make a kept release invalid, because it was deployed while the list was being signed.
-    async fn check_keeps(&self, new: &Chain) -> Result<(), Failure> {
-        let (old, needed) = (self.chain()?, self.depot.state.lock().balancer.parcels());
-        for parcel in needed {
-            if let Ok(stored) = self.depot.open_parcel(parcel).await
-                && old.still_accepts(&stored.label.signature, parcel)
-                && !new.still_accepts(&stored.label.signature, parcel)
-            {
-                let site = stored.label.site;
-                let text = format!("a deployer whom the list removes has just changed the site {site}");
-                return Err(Failure::new(text, format!("check `scrimp releases {site}`, and run the command again")));
-            }
-        }
-        Ok(())
+    /// Returns the command for a new release that has the time and the signer of `parcel`.
+    fn deploy_of<C: Content>(
+        &self,
+        parcel: &Verified<C>,
+        code: Option<rollout::Code>,
+        variables: rollout::Variables,
+        watch: Option<Duration>,
+    ) -> Command {
+        let time = parcel.time().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+        Command::Deploy(Deploy {
+            code,
+            variables,
+            watch,
+            time,
+            deployer: name_of(parcel.signer()),
+            signers: self.stored.clone(),
+        })
     }
-}
-
-/// Returns the command for a new release that has the time and the signer of `parcel`.
-fn deploy_of<C: Content>(
-    parcel: &Verified<C>,
-    code: Option<rollout::Code>,
-    variables: rollout::Variables,
-    watch: Option<Duration>,
-) -> Command {
-    let time = parcel.time().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-    Command::Deploy(Deploy { code, variables, watch, time, deployer: name_of(parcel.signer()) })
-}
-
-fn name_of(deployer: &Deployer) -> String {
-    if deployer.comment().is_empty() { deployer.fingerprint() } else { deployer.comment().to_owned() }
 }

@@ -3,7 +3,7 @@
 //! The places that keep copies are the other balancers and the seed stores.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join_all, try_join_all};
 use scrimp_model::Failure;
@@ -11,12 +11,14 @@ use scrimp_model::backoff::Backoff;
 use scrimp_model::name::SiteName;
 use scrimp_release::digest::Digest;
 use scrimp_release::rollout::{Machine, Record, Sealed};
+use scrimp_release::signed::Chain;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
 use crate::disk::Saved;
+use crate::parcels::ParcelError;
 use crate::state::Trouble;
 use crate::stores::Found;
 use crate::{Depot, blocking, peers};
@@ -35,6 +37,12 @@ const QUIET_ATTEMPTS: u32 = 8;
 
 /// Time between two searches for files that are no longer needed.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(1800);
+
+/// The pause after the check of a parcel, as a multiple of its time. So no machine can keep the disk busy with checks.
+const CHECK_PAUSE_FACTOR: u32 = 5;
+
+/// Time after which a check that has not ended may begin again.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Asks for the newest records and lists, before a command. A place that does not respond only delays it.
 pub(crate) async fn catch_up(depot: &Depot) {
@@ -63,6 +71,17 @@ pub(crate) async fn follow_stores(depot: &Depot, mut found: mpsc::Receiver<Found
         if depot.save(|state| copies.iter().for_each(|holdings| state.merge(holdings))).await.is_ok() {
             let _ = merged.send(());
         }
+    }
+}
+
+/// Replaces the parcels that an upload to a store finds damaged.
+pub(crate) async fn follow_damage(depot: &Depot) {
+    let mut damaged = depot.stores.damaged();
+    loop {
+        if let Some(parcel) = damaged.get_and_update() {
+            depot.check_parcel(parcel).await;
+        }
+        let _ = damaged.changed().await;
     }
 }
 
@@ -145,6 +164,40 @@ pub(crate) async fn prune(depot: &Arc<Depot>) {
 }
 
 impl Depot {
+    /// Verifies a parcel on the disk, unless that was done lately. A damaged one stops counting, and so is recovered.
+    pub(crate) async fn check_parcel(&self, parcel: Digest) {
+        let began = Instant::now();
+        let Some(chain) = self.begin_check(parcel, began) else { return };
+        let parcels = self.parcels.clone();
+        let damage = blocking(move || {
+            let damage = parcels.verify(parcel, &chain).err().filter(ParcelError::is_damage);
+            // A file that is only unreadable stays until a copy replaces it, because it may be the last one.
+            if matches!(damage, Some(ParcelError::Refused(_))) {
+                parcels.remove(parcel);
+            }
+            damage
+        });
+
+        let is_damaged = damage.await.is_some();
+        self.state.lock().next_checks.insert(parcel, Instant::now() + began.elapsed() * CHECK_PAUSE_FACTOR);
+        if is_damaged {
+            let path = self.parcels.directory().join(parcel.to_string());
+            warn!("{} is damaged, so this balancer gets another copy. What to do: check that disk", path.display());
+            self.update(|state| state.contents.remove(&parcel));
+        }
+    }
+
+    /// Returns the lists for the check of a parcel, if one is due.
+    fn begin_check(&self, parcel: Digest, now: Instant) -> Option<Arc<Chain>> {
+        let mut state = self.state.lock();
+        state.next_checks.retain(|_, next| *next > now);
+        let is_due = state.contents.contains_key(&parcel) && !state.next_checks.contains_key(&parcel);
+
+        let chain = state.chain.clone().filter(|_| is_due)?;
+        state.next_checks.insert(parcel, now + CHECK_TIMEOUT);
+        Some(chain)
+    }
+
     /// Deletes a parcel that was stored `age` ago, unless it is needed. This blocks.
     pub(crate) fn discard(&self, parcel: Digest, age: Duration) {
         let is_saved = owner(&self.saved.get(), parcel).is_some();

@@ -10,6 +10,7 @@ use scrimp_model::pass::{Origin, Pass};
 use scrimp_release::digest::Digest;
 use scrimp_release::rollout::{Change, Conflict, Facts, Machine};
 use scrimp_release::selector::Identity;
+use scrimp_release::signed::Chain;
 use scrimp_report::UseReport;
 
 use crate::contents::{Contents, Fingerprints};
@@ -21,6 +22,7 @@ pub(crate) struct Known<'a> {
     pub(crate) passes: BTreeMap<&'a Machine, &'a Pass>,
     /// The code of each site's current release.
     pub(crate) current: BTreeMap<SiteName, Digest>,
+    pub(crate) chain: Option<&'a Chain>,
     pub(crate) roster: &'a Roster,
     pub(crate) uses: &'a [UseReport],
 }
@@ -103,6 +105,10 @@ fn describe(app: &App, new: &SiteNeeds) -> String {
 impl Facts for Known<'_> {
     fn has(&self, parcel: Digest) -> bool {
         self.contents.contains_key(&parcel)
+    }
+
+    fn is_revoked(&self, parcel: Digest, signer: &str) -> bool {
+        self.chain.is_some_and(|chain| chain.has_revoked(parcel, signer))
     }
 
     fn permits(&self, machine: &Machine, code: Digest) -> bool {

@@ -6,6 +6,7 @@
 //! | module | job |
 //! |---|---|
 //! | `commands` | `scrimp publish` and `scrimp rollback` |
+//! | `deployers` | a change of the list of deployers |
 //! | `clients`, `slots` | the connections of appliers and other balancers, and their limits |
 //! | `copies`, `peers`, [`stores`] | bring records and parcels to the other balancers and the seed stores, and recover what this one lacks |
 //! | `transfer` | messages and parcels on a connection |
@@ -19,6 +20,7 @@ mod clients;
 mod commands;
 mod contents;
 mod copies;
+mod deployers;
 mod disk;
 mod driver;
 mod facts;
@@ -34,7 +36,6 @@ mod transfer;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 
 use parking_lot::Mutex;
 use scrimp_gossip::Gossip;
@@ -53,6 +54,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use self::contents::Contents;
 use self::disk::{Disk, Saved};
 use self::parcels::{Parcel, Parcels};
+pub use self::state::is_too_old;
 use self::state::{State, Trouble};
 use self::stores::{Found, Stores};
 
@@ -86,8 +88,6 @@ struct Depot {
     saved: watch::Sender<Arc<Saved>>,
     /// The parcels that this balancer lacks, each with the machines that offer it.
     missing: watch::Sender<BTreeMap<Digest, Vec<Machine>>>,
-    /// The number of parcels that are being sent.
-    senders: AtomicUsize,
 }
 
 /// Returns the channels of a depot, and the future that runs it. That needs a thread which serves no visitors.
@@ -112,6 +112,7 @@ pub fn start(inputs: Inputs) -> (DepotHandle, impl Future<Output = ()> + Send + 
             peers::follow(&depot),
             depot.stores.run(),
             copies::follow_stores(&depot, found_rx),
+            copies::follow_damage(&depot),
             copies::recover(&depot),
             copies::prune(&depot),
         );
@@ -137,7 +138,6 @@ impl Depot {
             changed: Notify::new(),
             saved: watch::Sender::new(Arc::new(saved)),
             missing: watch::Sender::default(),
-            senders: AtomicUsize::new(0),
             gossip,
             deployers_file,
             uses,
@@ -194,7 +194,9 @@ impl Depot {
     async fn load_parcels(&self) {
         let parcels = self.parcels.clone();
         for digest in blocking(move || parcels.list()).await {
-            let _ = self.admit(digest, None).await;
+            if self.admit(digest, None).await.is_err() {
+                self.check_parcel(digest).await;
+            }
         }
     }
 

@@ -104,6 +104,20 @@ pub enum ParcelError {
     Busy,
 }
 
+impl ParcelError {
+    /// Whether a parcel that was once verified has changed on the disk, or is lost.
+    pub(crate) fn is_damage(&self) -> bool {
+        match self {
+            Self::Disk(error) => {
+                matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
+                    || error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
+            }
+            Self::Refused(refusal) => matches!(refusal, Refusal::Changed | Refusal::OtherSite(_) | Refusal::TooLarge),
+            Self::Busy => false,
+        }
+    }
+}
+
 impl Parcels {
     /// Uses this directory, which need not exist.
     #[must_use]

@@ -10,6 +10,7 @@ use scrimp_model::backoff::Backoff;
 use scrimp_model::member::{NodeId, Role, Roster};
 use scrimp_model::name::{NodeName, SiteName};
 use scrimp_release::digest::Digest;
+use scrimp_release::signed::StoredChain;
 use scrimp_release::wire::{self, Hello, Holdings, Reply};
 use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::ReleaseStream;
@@ -91,6 +92,12 @@ pub(crate) async fn exchange(depot: &Depot, peer: &NodeName, holdings: Holdings)
     Ok(depot.merge(&theirs).await?)
 }
 
+/// Returns a balancer's lists of deployers, if it has any.
+pub(crate) async fn chain(depot: &Depot, peer: &NodeName) -> Result<Option<StoredChain>, TransferError> {
+    let mut stream = connect(depot, peer, &Hello::Chain).await?;
+    Ok(if let Reply::Chain { chain } = reply(&mut stream, STALL_MAX).await? { Some(chain) } else { None })
+}
+
 /// Brings all that is saved, and these parcels, to a balancer. One that goes down meanwhile is no error.
 pub(crate) async fn share(depot: &Depot, peer: &NodeName, parcels: &[Digest]) -> Result<(), Failure> {
     let mut roster = depot.gossip.roster.clone();
@@ -120,7 +127,10 @@ async fn share_once(depot: &Depot, peer: &NodeName, parcels: &[Digest]) -> Resul
     // The lists go first, because the balancer verifies the parcels with them.
     exchange(depot, peer, depot.saved.get().holdings()).await?;
     for parcel in parcels {
-        give(depot, peer, *parcel).await?;
+        if let Err(error) = give(depot, peer, *parcel).await {
+            depot.check_parcel(*parcel).await;
+            return Err(error);
+        }
     }
     Ok(())
 }

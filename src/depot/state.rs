@@ -40,6 +40,8 @@ pub(crate) struct Session {
     /// Tells the session from an earlier one of the same machine.
     pub(crate) id: u64,
     pub(crate) pass: Arc<Pass>,
+    /// Whether the applier takes releases, or why not.
+    pub(crate) presence: Presence,
     pub(crate) orders: watch::Sender<Orders>,
     pub(crate) wanted: mpsc::Sender<Digest>,
 }
@@ -58,6 +60,8 @@ pub(crate) struct State {
     anchor: Option<Digest>,
     /// The parcels on the disk.
     pub(crate) contents: BTreeMap<Digest, Contents>,
+    /// The parcels that were verified lately, each with the earliest time for its next check.
+    pub(crate) next_checks: BTreeMap<Digest, Instant>,
     pub(crate) sessions: BTreeMap<Machine, Session>,
     pub(crate) commands: BTreeMap<Id, Waiting>,
     /// The tasks that wait until the next step is durable.
@@ -83,7 +87,8 @@ pub(crate) fn keys_of(credentials: &Credentials) -> Keys {
 }
 
 /// Whether a member's version of scrimp knows no releases.
-pub(crate) fn is_too_old(member: &Member) -> bool {
+#[must_use]
+pub fn is_too_old(member: &Member) -> bool {
     member.version.as_ref().is_some_and(|version| is_before(version, RELEASES_SINCE))
 }
 
@@ -94,6 +99,7 @@ impl State {
             chain: saved.chain.clone(),
             anchor: None,
             contents: BTreeMap::new(),
+            next_checks: BTreeMap::new(),
             sessions: BTreeMap::new(),
             commands: BTreeMap::new(),
             waiters: Vec::new(),
@@ -187,7 +193,8 @@ impl State {
     pub(crate) fn may_fetch(&self, pass: &Pass, parcel: Digest, roster: &Roster) -> bool {
         let machine = machine_of(pass);
         let passes = [(&machine, pass)].into();
-        let known = Known { contents: &self.contents, passes, current: BTreeMap::new(), roster, uses: &[] };
+        let known =
+            Known { contents: &self.contents, passes, current: BTreeMap::new(), chain: None, roster, uses: &[] };
         self.balancer.may_fetch(&machine, parcel, &known)
     }
 
@@ -200,16 +207,18 @@ impl State {
         for member in members {
             let Some(pass) = member.pass.as_deref() else { continue };
             let machine = machine_of(pass);
-            let has_session = self.sessions.contains_key(&machine);
+            let declared = self.sessions.get(&machine).map(|session| session.presence);
 
             // A balancer without a backend runs sites only if its machine asks for them.
-            if member.role != Some(Role::Backend) && !has_session {
+            let is_bare = member.role != Some(Role::Backend) && declared != Some(Presence::Ready);
+            if is_bare && !(member.is_running() && member.role == Some(Role::Balancer)) {
                 continue;
             }
             let presence = match member {
+                _ if is_bare || declared == Some(Presence::NoBackend) => Presence::NoBackend,
                 _ if !member.is_running() => Presence::Down,
                 _ if is_too_old(member) => Presence::TooOld,
-                _ => Presence::Ready,
+                _ => declared.unwrap_or(Presence::Ready),
             };
             machines.insert(machine, (presence, pass));
         }
@@ -227,8 +236,14 @@ impl State {
         let passes = of_members.chain(self.sessions.iter().map(|(machine, session)| (machine, &*session.pass)));
         let records = self.balancer.records().iter();
         let current = records.filter_map(|(site, sealed)| Some((site.clone(), sealed.record().current()?.code.digest)));
-        let known =
-            Known { contents: &self.contents, passes: passes.collect(), current: current.collect(), roster, uses };
+        let known = Known {
+            contents: &self.contents,
+            passes: passes.collect(),
+            current: current.collect(),
+            chain: self.chain.as_deref(),
+            roster,
+            uses,
+        };
 
         let (mut orders, mut actions) = (Vec::new(), Vec::new());
         for action in self.balancer.step(now, &known) {

@@ -7,6 +7,8 @@
 //! 3. All machines stage the release. One activates it, with the migration and the watch. Then the others do.
 //! 4. It writes the record. That is the only commit: until then, a machine whose lease ends returns by itself.
 //!
+//! A deploy that changes nothing makes no release. It activates the current one only on the machines that lack it.
+//!
 //! Leases and rollouts live in memory. Rollouts that share no machine, as in a partition, can both succeed. The higher
 //! generation then wins everywhere.
 //!
@@ -51,7 +53,8 @@
 //! that list, but finish it with that error. Each job needs a time limit, and is never cancelled.
 //!
 //! **The applier cannot verify a record or an order.** Its driver must check the signatures in each job, and take the
-//! site, `machines` and the migration from the signed header.
+//! site, `machines`, the migration and the deadline from the signed header. A [`Removal`] needs a signature too, unless
+//! the machine's own state is its reason.
 
 mod applier;
 mod balancer;
@@ -64,7 +67,7 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 
-pub use applier::{Applier, ApplierAction, Job, JobResult, Local, SiteState};
+pub use applier::{Applier, ApplierAction, Job, JobResult, Local, Removal, SiteState};
 pub use balancer::{Balancer, BalancerAction, Change, Facts, Presence, Roster, SiteStatus};
 pub use command::{
     Cause, Command, Conflict, Deploy, Machine, MachineStatus, Outcome, Progress, Refusal, Standing, Summary, Variables,

@@ -28,13 +28,18 @@
 //!
 //! | `kind` | other keys | payload |
 //! |---|---|---|
-//! | `code` | `cluster site time commit machines site-file`, perhaps `migrate` | a tar.gz |
+//! | `code` | `cluster site time commit machines site-file`, perhaps `migrate deadline tree needs-variables` | a tar.gz |
+//! | `machines` | `cluster site time machines` | none |
 //! | `variables` | `cluster site time nonce` | the file `SITE.env`, unchanged |
 //! | `deletion` | `cluster site time` | none |
 //! | `deployers`, the first | `number time nonce` | public keys, as in `authorized_keys` |
 //! | `deployers`, a later one | `cluster number time previous`, any number of `keep` | the same |
 //!
 //! The nonce of variables is random. Without it, a machine that knows only the digest could test guesses of a password.
+//!
+//! `machines` repeats that key of the code. It proves to a machine that it must remove the site, and shows it no code.
+//! `tree` is Git's id of the files in an archive whose bytes differ with each build. `needs-variables true` keeps a
+//! balancer from running the code without any, and so with the defaults of its secrets.
 //!
 //! # Deployers
 //!
@@ -50,8 +55,8 @@
 //!
 //! | `action` | other keys | parts, in this order |
 //! |---|---|---|
-//! | `ask` | perhaps `site`, `machines` and `watch`, so that a mistake shows before the build | none |
-//! | `deploy` | `site`, perhaps `watch` | perhaps `variables`, `first-variables` or `local-variables`; `code` |
+//! | `ask` | perhaps `site`, `machines`, `deadline` and `watch`, so that a mistake shows before the build | none |
+//! | `deploy` | `site`, perhaps `watch` | perhaps `variables`, `first-variables` or `local-variables`; `machines`; `code` |
 //! | `env` | `site`, perhaps `watch` | `variables` |
 //! | `delete` | `site` | `deletion` |
 //! | `deployers` | | `deployers` |
@@ -62,13 +67,15 @@
 //! scrimp-reply 1
 //! cluster DIGEST
 //! released yes          or no, if the site has no release
+//! variables yes         if that release has some
 //! number 3              of the newest list
 //! newest DIGEST         of that list
 //! keep DIGEST           for each parcel that must stay valid
+//! about TEXT            what those parcels are, for the user
 //! end
 //! ```
 //!
-//! The script takes only digests and a small number from it, and skips unknown lines. It shows the output of the second
+//! The script signs only digests and a small number from it, and skips unknown lines. It shows the output of the second
 //! call to the user, and ends with its status.
 //!
 //! [`Digest`]: crate::digest::Digest
@@ -86,7 +93,7 @@ mod verifier;
 pub use chain::{CHAIN_BYTES_MAX, Chain, ChainError, KEEPS_MAX, StoredChain};
 pub use deployers::{Deployer, Deployers, InvalidDeployers};
 pub use header::InvalidHeader;
-pub use parcel::{Code, Content, Deletion, Secret, Variables};
-pub use publish::{DeployVariables, Request, RequestError, read_request, reply};
+pub use parcel::{Code, Content, DEADLINE_MAX, Deletion, Machines, Secret, StoredMachines, Variables};
+pub use publish::{DeployVariables, Keeps, Request, RequestError, read_request, reply};
 pub use signature::{InvalidSignature, Signature};
 pub use verifier::{PARCEL_BYTES_MAX, Refusal, Verified, Verifier};

@@ -5,6 +5,7 @@
 //! | hello | then |
 //! |---|---|
 //! | [`Hello::Session`] | [`ToApplier`] and [`ToBalancer`], at any time. An idle session has no messages |
+//! | [`Hello::NoDeployers`], [`Hello::NoBackend`] | a session in which the applier sends nothing, and ignores what arrives |
 //! | [`Hello::Fetch`] | [`Reply::Parcel`], and the parcel's bytes from the offset to its end |
 //! | [`Hello::Give`] | [`Reply::Continue`]; the sender writes the bytes from that offset; [`Reply::Done`]. A balancer that has the parcel replies `Done` at once |
 //! | [`Hello::Chain`] | [`Reply::Chain`] |
@@ -37,6 +38,10 @@ pub const BYTES_MAX: usize = 64 * 1024 * 1024;
 pub enum Hello {
     /// Begins an applier's session, which replaces its earlier one.
     Session,
+    /// Takes the place of a session while the applier's machine has no deployers, so that a deploy can say so.
+    NoDeployers,
+    /// The same for a balancer's machine, while root has not let it run releases.
+    NoBackend,
     /// Asks for a parcel.
     Fetch {
         /// Its address.

@@ -26,7 +26,7 @@ pub(crate) fn set(board: &Board, report: &ReleasesReport) {
     for (site, status) in show::machines(report) {
         match status.standing {
             Standing::Failed(_) => failing.extend(problem(site, status)),
-            Standing::Silent | Standing::Forbidden | Standing::TooOld | Standing::NoDeployers => {
+            Standing::Silent | Standing::Forbidden | Standing::TooOld | Standing::NoDeployers | Standing::NoBackend => {
                 missed.extend(problem(site, status));
             }
             Standing::Serves | Standing::Changing | Standing::Down | Standing::Stopped | Standing::AwaitsDeploy => {}

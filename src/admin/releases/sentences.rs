@@ -102,7 +102,8 @@ fn done(site: &SiteName, summary: &Summary) -> String {
     let Some(release) = &summary.release else { return format!("{site}: deleted. Its data stays on the machines") };
 
     let serving = summary.machines.iter().filter(|status| status.standing == Standing::Serves);
-    format!("{site}: {} runs on {}", name_of(release), list_names(serving.map(|status| &status.machine.name)))
+    let unchanged = if summary.is_unchanged { "unchanged: " } else { "" };
+    format!("{site}: {unchanged}{} runs on {}", name_of(release), list_names(serving.map(|one| &one.machine.name)))
 }
 
 fn unconfirmed(site: &SiteName, summary: &Summary) -> Failure {
@@ -161,6 +162,7 @@ pub(crate) fn standing(site: &SiteName, status: &MachineStatus) -> Option<Failur
         Standing::Forbidden => forbidden(name, site),
         Standing::TooOld => too_old(name),
         Standing::NoDeployers => no_deployers(name),
+        Standing::NoBackend => no_backend(name),
     })
 }
 
@@ -185,6 +187,7 @@ fn refusal(balancer: &NodeName, site: &SiteName, refusal: &Refusal) -> Failure {
         ),
         Refusal::TooOld(machine) => too_old(&machine.name),
         Refusal::NoDeployers(machine) => no_deployers(&machine.name),
+        Refusal::NoBackend(machine) => no_backend(&machine.name),
         Refusal::Forbidden(machine) => forbidden(&machine.name, site),
         Refusal::Silent(machine) => silent(&machine.name),
         Refusal::Conflict(Conflict::Route { route, site: other }) => Failure::new(
@@ -198,6 +201,10 @@ fn refusal(balancer: &NodeName, site: &SiteName, refusal: &Refusal) -> Failure {
         Refusal::ParcelMissing(_) => Failure::new(
             format!("{balancer} lacks a file of that release, and has found no copy"),
             "start a balancer or a machine that had the release, or deploy its commit again with --env",
+        ),
+        Refusal::Revoked(number) => Failure::new(
+            format!("its release {number} is no longer valid: it was signed by a deployer who has been removed"),
+            format!("check its commit in {list}, and deploy that again with --env"),
         ),
         Refusal::Busy => Failure::new(
             format!("too many commands wait on {balancer}, or this one has waited for too long"),
@@ -227,6 +234,10 @@ fn failed(balancer: &NodeName, cause: &Cause) -> Failure {
             format!("look at {} in `scrimp members`, and try again", machine.name),
         ),
         Cause::Timeout(machine) => Failure::new(format!("{} took too long", machine.name), read_log(&machine.name)),
+        Cause::Revoked => Failure::new(
+            "the release was signed by a deployer who has been removed meanwhile",
+            "deploy again with another key",
+        ),
         Cause::Superseded => Failure::new(
             "a rollout at another balancer has changed the site meanwhile",
             "see that change with `scrimp releases`, and try again",
@@ -259,7 +270,10 @@ fn read_log(machine: &NodeName) -> String {
 fn silent(machine: &NodeName) -> Failure {
     Failure::new(
         format!("{machine} runs, but its service scrimp-applier does not respond"),
-        format!("start that service on {machine}, or read its log"),
+        format!(
+            "start that service on {machine}, or read its log. If {machine} has joined without deployers, run `scrimp \
+             join --deployers FILE` there"
+        ),
     )
 }
 
@@ -281,6 +295,16 @@ fn no_deployers(machine: &NodeName) -> Failure {
     Failure::new(
         format!("{machine} has no deployers, so it takes no releases"),
         format!("run `scrimp join --deployers FILE` as root on {machine}, or leave it out of `machines`"),
+    )
+}
+
+fn no_backend(machine: &NodeName) -> Failure {
+    Failure::new(
+        format!("{machine} is a balancer, and takes no releases"),
+        format!(
+            "leave it out of `machines`, or run `scrimp init --backend` as root on {machine}. Each deployer can then \
+             read the cluster key"
+        ),
     )
 }
 

@@ -95,7 +95,7 @@ fn machine(site: &SiteName, record: Option<&Record>, status: &MachineStatus) -> 
         Standing::AwaitsDeploy => "awaits-deploy",
         Standing::Failed(_) => "failing",
         Standing::Silent => "silent",
-        Standing::Forbidden | Standing::TooOld | Standing::NoDeployers => "unable",
+        Standing::Forbidden | Standing::TooOld | Standing::NoDeployers | Standing::NoBackend => "unable",
     };
     let running = record.and_then(|record| record.kept.iter().find(|release| runs(status, release)));
     let (reason, fix) = sentences::standing(site, status).map(Failure::into_parts).unzip();

@@ -1,5 +1,6 @@
 //! Tests of the sentences, the views, the problems, and the relay to a depot.
 
+use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::time::Instant;
 
@@ -42,11 +43,15 @@ fn release(number: u64) -> Release {
             machines: "web-*".parse().unwrap(),
             migrates: false,
             commit,
+            signed_machines: None,
+            identity: None,
+            deadline: None,
         },
         variables: None,
         time: 1_800_000_000 + 60 * number,
         deployer: "ada".to_owned(),
         changed_variables: Vec::from_iter((number > 1).then(|| "SECRET_KEY".to_owned())),
+        signers: BTreeMap::new(),
         unknown: serde_json::Map::new(),
     }
 }
@@ -54,7 +59,8 @@ fn release(number: u64) -> Release {
 fn report(kept: Vec<Release>, machines: Vec<MachineStatus>) -> ReleasesReport {
     let site = "shop".parse().unwrap();
     let current = kept.last().map(|release| release.number);
-    let record = Record { site, generation: 2, rollout: Id(2), last_number: 2, current, deletion: None, kept };
+    let record =
+        Record { site, generation: 2, rollout: Id(2), last_number: 2, current, deletion: None, kept, redeploy: None };
 
     let progress = Some(Progress::Trying { machine: machine("web-1"), migrate: false });
     let status = SiteStatus { machines, progress, is_changing: true };
@@ -64,7 +70,14 @@ fn report(kept: Vec<Release>, machines: Vec<MachineStatus>) -> ReleasesReport {
 
 fn summary(machines: Vec<MachineStatus>) -> Summary {
     let changed_variables = vec!["SECRET_KEY".to_owned()];
-    Summary { release: Some(Box::new(release(2))), changed_variables, machines, is_shared: true, is_superseded: false }
+    Summary {
+        release: Some(Box::new(release(2))),
+        changed_variables,
+        machines,
+        is_shared: true,
+        is_superseded: false,
+        is_unchanged: false,
+    }
 }
 
 fn ended(outcome: Outcome) -> ReleaseReply {
@@ -110,7 +123,8 @@ fn only_a_confirmed_change_is_a_success() {
 #[test]
 fn trouble_with_a_machine_names_it_and_the_fix() {
     let web = || machine("web-7");
-    let refusals = [Refusal::TooOld, Refusal::NoDeployers, Refusal::Forbidden, Refusal::Silent].map(|new| new(web()));
+    let refusals = [Refusal::TooOld, Refusal::NoDeployers, Refusal::NoBackend, Refusal::Forbidden, Refusal::Silent]
+        .map(|new| new(web()));
     let faults = [fault("no room"), Fault::WouldLoseVariables, Fault::Stopped, Fault::InvalidOrder];
     let causes = faults.map(|fault| Cause::Fault(web(), fault)).into_iter();
     let causes = causes.chain([Cause::Interrupted(web()), Cause::Timeout(web())]);

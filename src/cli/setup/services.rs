@@ -101,7 +101,11 @@ async fn run_all(commands: &[String], log: &str) -> anyhow::Result<()> {
 /// Starts the service that applies releases, now and at each boot. Call this once the machine has its main file and its
 /// deployers, and before [`start`], which may not return. A running service notices those files by itself.
 pub(crate) async fn start_applier() -> Result<(), ExitReason> {
-    let started = if Path::new("/run/systemd/system").is_dir() && Unit::exists(&format!("{APPLIER}.service")) {
+    let unit = format!("{APPLIER}.service");
+    let started = if Path::new("/run/systemd/system").is_dir() && Unit::exists(&unit) {
+        if Unit::is_masked(&unit) {
+            return print(&format!("The service {APPLIER} is masked, so this machine takes no release."));
+        }
         run_all(&[format!("systemctl enable --quiet --now {APPLIER}")], &format!("`journalctl -u {APPLIER}`")).await
     } else if Path::new("/run/openrc").is_dir() && Path::new("/etc/init.d").join(APPLIER).exists() {
         let commands = [format!("rc-update --quiet add {APPLIER}"), format!("rc-service --ifstopped {APPLIER} start")];

@@ -3,15 +3,19 @@
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use scrimp_admin::AdminAddr;
 use scrimp_applier::task::{self, EXIT_FIXED_PORT, Task, Unpacked};
-use scrimp_applier::{ByHand, Hooks};
+use scrimp_applier::{ByHand, Hooks, Machine};
 use scrimp_config::{ETC, Purpose, SITES_D, SiteFile, VariableFiles, admin_socket};
+use scrimp_model::Failure;
 use scrimp_model::member::Role;
 use scrimp_model::name::SiteName;
+use scrimp_offer::DRAIN_TIMEOUT;
+use scrimp_release::selector::Identity;
 use scrimp_report::log::{self, LogFormat};
 use scrimp_supervisor::process::{VARIABLES_BYTES_MAX, parse_variables};
 use scrimp_sys::text;
@@ -19,12 +23,12 @@ use scrimp_sys::text;
 use super::files::SiteFiles;
 use super::variables::GivenVariables;
 use super::{Change, access, begin, describe_release, invalid, release, saved_site};
-use crate::{ExitReason, setup};
+use crate::{ExitReason, deployers, setup};
 
 /// Runs `scrimp applier`.
 pub(crate) async fn serve() -> Result<(), ExitReason> {
     log::init(LogFormat::Auto, "info").map_err(invalid)?;
-    Ok(scrimp_applier::run(Hooks { sockets, values }).await.map_err(anyhow::Error::new)?)
+    Ok(scrimp_applier::run(Hooks { sockets, machine, values }).await.map_err(anyhow::Error::new)?)
 }
 
 /// Fails if the applier would undo a change of the site that a user makes on this machine.
@@ -49,6 +53,15 @@ fn sockets() -> Vec<PathBuf> {
         AdminAddr::Tcp(_) => None,
     });
     paths.collect()
+}
+
+fn machine() -> Result<Machine, Failure> {
+    let (config, errors) = setup::load_for_site(None, Purpose::Inspect).map_err(|errors| errors.to_string())?;
+    let credentials = deployers::credentials(&config).map_err(|error| format!("{error:#}"))?;
+
+    // An error in the files can hide the section [lb].
+    let is_backend = credentials.cluster_keys.is_empty() || (config.role == Some(Role::Backend) && errors.is_none());
+    Ok(Machine { identity: Identity::of(&credentials.pass), is_balancer: !is_backend })
 }
 
 fn values(name: &SiteName, new: &[u8]) -> Vec<String> {
@@ -91,7 +104,8 @@ pub(crate) async fn run_task() -> Result<(), ExitReason> {
         task::Change::Activate { release, watch } => {
             let release = Release::read(&name, release, &files)?;
             if let Some(old) = files.installed().filter(|old| old.cluster_release().is_none()) {
-                let by_hand = ByHand { text: old.text, variables: files.variables().unwrap_or_default() };
+                let variables = files.variables().unwrap_or_default();
+                let by_hand = ByHand { text: old.text, variables, deadline: Some(release.deadline) };
                 by_hand.save(&name).map_err(anyhow::Error::new)?;
             }
 
@@ -101,10 +115,17 @@ pub(crate) async fn run_task() -> Result<(), ExitReason> {
             Ok(())
         }
         task::Change::Remove => Change::new(saved_site(name, String::new())).make(files, "deleted").await,
+        task::Change::Withdraw => {
+            let installed = files.installed().filter(|site| site.cluster_release().is_some());
+            let mut site = installed.context("the site runs no release")?;
+            site.set_outdated();
+            Change::new(site).make(files, "out of rotation, until this machine runs the current release").await
+        }
         task::Change::Restore => {
             let missing = || anyhow!("the site that was deployed by hand is lost: deploy a release that works");
-            let ByHand { text, variables } = ByHand::load(&name).ok_or_else(missing)?;
-            let change = Change { variables: Some(variables), ..Change::new(saved_site(name, text)) };
+            let ByHand { text, variables, deadline } = ByHand::load(&name).ok_or_else(missing)?;
+            let deadline = deadline.unwrap_or(DRAIN_TIMEOUT);
+            let change = Change { variables: Some(variables), deadline, ..Change::new(saved_site(name, text)) };
             change.make(files, "runs again as it was deployed by hand").await
         }
     }
@@ -117,6 +138,7 @@ struct Release {
     /// The variables, unless the site has them already.
     variables: Option<String>,
     migration: Vec<OsString>,
+    deadline: Duration,
 }
 
 impl Release {
@@ -133,7 +155,7 @@ impl Release {
         describe_release(&mut site, &directory, old.as_ref(), variables.is_some(), Some(unpacked.id))?;
 
         let migration = unpacked.migrate.map_or_default(|command| vec!["sh".into(), "-ec".into(), command.into()]);
-        Ok(Self { directory, site, variables, migration })
+        Ok(Self { directory, site, variables, migration, deadline: unpacked.deadline.unwrap_or(DRAIN_TIMEOUT) })
     }
 
     fn change(&self) -> Change<'_> {
@@ -141,6 +163,7 @@ impl Release {
             release: Some(Path::new(&self.directory)),
             variables: self.variables.clone(),
             migration: &self.migration,
+            deadline: self.deadline,
             ..Change::new(self.site.clone())
         }
     }

@@ -103,9 +103,15 @@ impl Balancer {
         header: &str,
         (part, parcel): (&str, &[u8]),
     ) -> oneshot::Receiver<Result<ReleaseReply, Failure>> {
-        let signature = String::from(laptop.sign(parcel));
-        let start = format!("scrimp-publish 1\n{header}\n\n{part} {} {}\n{signature}", signature.len(), parcel.len());
-        let upload = Upload(Box::new(Cursor::new([start.as_bytes(), parcel, b"end\n"].concat())));
+        let machines = laptop.parcel("machines", "site shop\nmachines web-*", b"");
+        let first = (part == "code").then_some(("machines", &machines[..]));
+        let mut request = format!("scrimp-publish 1\n{header}\n\n").into_bytes();
+        for (part, parcel) in first.into_iter().chain([(part, parcel)]) {
+            let signature = String::from(laptop.sign(parcel));
+            request.extend(format!("{part} {} {}\n{signature}", signature.len(), parcel.len()).bytes());
+            request.extend(parcel);
+        }
+        let upload = Upload(Box::new(Cursor::new([&request[..], b"end\n"].concat())));
 
         let ((reply, result), progress) = (oneshot::channel(), mpsc::channel(1).0);
         let request = ReleaseRequest { action: ReleaseAction::Publish(upload), progress, reply };
@@ -272,4 +278,28 @@ async fn only_one_of_two_simultaneous_lists_comes_into_force() {
     let [one, other] =
         balancers.each_ref().map(|it| fs::read(it.directory.path().join("lb.releases/deployers.chain")).unwrap());
     assert_eq!(one, other);
+}
+
+#[tokio::test]
+async fn list_is_refused_while_the_store_fails_or_has_a_newer_one() {
+    let (laptop, store) = (Laptop::new(), TempDir::new().unwrap());
+    let seeds = vec![format!("file://{}", store.path().display())];
+    let change = async |balancer: &Balancer| {
+        let keys = format!("{}{}", laptop.chain.deployers(), Laptop::new().chain.deployers());
+        let list =
+            laptop.parcel("deployers", &format!("number 2\nprevious {}", laptop.chain.anchor()), keys.as_bytes());
+        balancer.publish(&laptop, "action deployers", ("deployers", &list)).await.await.unwrap()
+    };
+
+    // These balancers never meet, as on two sides of a partition.
+    let [one, other] = ["lb-1", "lb-2"].map(|name| Balancer::with_seeds(name, Some(&laptop.chain), seeds.clone()));
+    let documents = store.path().join("clusters/default/releases");
+    until(|| documents.join("lb-1.json").exists() && documents.join("lb-2.json").exists()).await;
+    change(&one).await.unwrap();
+    change(&other).await.unwrap_err();
+
+    let broken = TempDir::new().unwrap();
+    fs::write(broken.path().join("clusters"), "").unwrap();
+    let alone = Balancer::with_seeds("lb-3", Some(&laptop.chain), vec![format!("file://{}", broken.path().display())]);
+    assert!(change(&alone).await.unwrap_err().to_string().contains("needs all balancers and seed stores"));
 }

@@ -27,6 +27,7 @@ fn with_facts<T>(texts: &[&str], pass: &Pass, check: impl FnOnce(&Known<'_>) -> 
         contents: &texts.iter().map(read).collect(),
         passes: [(&machine_of(pass), pass)].into(),
         current: [(shop(), code(texts[0]))].into(),
+        chain: None,
         roster: &Roster { cluster: "default".parse().unwrap(), me: NodeId(1), members: Vec::new() },
         uses: &[],
     })
@@ -55,11 +56,20 @@ fn route_of_another_site_is_a_conflict() {
             id: Id(1),
             number: 1,
             previous: None,
-            code: Code { digest: code(text), machines, migrates: false, commit: String::new() },
+            code: Code {
+                digest: code(text),
+                machines,
+                migrates: false,
+                commit: String::new(),
+                signed_machines: None,
+                identity: None,
+                deadline: None,
+            },
             variables: None,
             time: 0,
             deployer: String::new(),
             changed_variables: Vec::new(),
+            signers: BTreeMap::new(),
             unknown: serde_json::Map::new(),
         };
         let (site, others) = ("staging".parse().unwrap(), [(shop(), code(SHOP))]);

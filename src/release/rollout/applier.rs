@@ -10,7 +10,7 @@ use scrimp_model::name::{NodeName, SiteName};
 use self::site::Site;
 pub use self::site::SiteState;
 use super::message::{Fault, Installed, Orders, PARCELS_MAX, Report, SITES_MAX, Text};
-use super::record::{Id, Release};
+use super::record::{Code, Id, Release};
 use crate::digest::Digest;
 use crate::selector::Identity;
 
@@ -22,6 +22,8 @@ const SESSIONS_MAX: usize = 64;
 pub struct Local {
     /// What each site runs. A site that is missing here counts as deleted, so never pass a partial list.
     pub sites: BTreeMap<SiteName, Installed>,
+    /// The sites whose release [`Job::Withdraw`] has taken out of rotation.
+    pub withdrawn: BTreeSet<SiteName>,
     /// The complete parcels on disk.
     pub parcels: BTreeSet<Digest>,
 }
@@ -47,12 +49,22 @@ pub enum Job {
         watch: Option<Duration>,
     },
     /// Run `scrimp delete`, which drains the site and keeps its data.
-    Remove {
-        /// The parcel to fetch and verify first, if the reason is a deletion.
-        deletion: Option<Digest>,
-    },
+    Remove(Removal),
+    /// Take the outdated release out of rotation, until the next activation. It keeps running.
+    Withdraw,
     /// Deploy the saved site again that was deployed by hand, because its takeover has failed.
     Restore,
+}
+
+/// Why a machine removes a site. A balancer's word is never enough.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Removal {
+    /// The site is deleted. Fetch and verify this parcel first.
+    Deleted(Digest),
+    /// The current code does not name the machine. Verify its signed `machines` first.
+    Dropped(Code),
+    /// A rollout has brought the site to the machine, and has not become current.
+    Undone,
 }
 
 /// The end of a [`Job`].
@@ -176,7 +188,7 @@ impl Applier {
     pub fn step(&mut self, now: Instant, local: &Local) -> Vec<ApplierAction> {
         let mut actions = Vec::new();
         for (name, site) in &mut self.sites {
-            site.step(name, &self.identity, local.sites.get(name).copied().unwrap_or_default(), now, &mut actions);
+            site.step(name, &self.identity, local, now, &mut actions);
         }
         self.sites.retain(|_, site| !site.is_blank());
 

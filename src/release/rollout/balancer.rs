@@ -31,7 +31,7 @@ const SESSIONS_MAX: usize = 4096;
 /// Time for which a parcel stays without a record. It may belong to an upload, or to a rollout at another balancer.
 const PRUNE_DELAY: Duration = Duration::from_secs(3600);
 
-/// The machines of the cluster, including balancers that can run sites.
+/// The machines of the cluster, including those of balancers.
 pub type Roster = BTreeMap<Machine, Presence>;
 
 /// Whether a machine can take a release.
@@ -43,6 +43,8 @@ pub enum Presence {
     TooOld,
     /// It is running without deployers.
     NoDeployers,
+    /// It is a balancer's, and root has not let it run releases. No pattern includes it.
+    NoBackend,
     /// It is down, or leaving.
     Down,
 }
@@ -51,6 +53,9 @@ pub enum Presence {
 pub trait Facts {
     /// Whether the parcel is on this balancer's disk.
     fn has(&self, parcel: Digest) -> bool;
+
+    /// Whether a parcel is no longer valid, because the deployer with the fingerprint `signer` has been removed.
+    fn is_revoked(&self, parcel: Digest, signer: &str) -> bool;
 
     /// Whether the machine's key permits all domains and internal applications of this code. False without the parcel.
     fn permits(&self, machine: &Machine, code: Digest) -> bool;
@@ -356,7 +361,9 @@ impl Balancer {
     /// Returns the parcels to recover from a peer or a store, each with the machines that also offer it.
     #[must_use]
     pub fn missing(&self, facts: &dyn Facts) -> BTreeMap<Digest, Vec<Machine>> {
-        let missing = self.parcels().into_iter().filter(|parcel| !facts.has(*parcel));
+        let kept = self.records.values().flat_map(|sealed| &sealed.record().kept);
+        let is_revoked = |parcel| kept.clone().any(|release| view::is_revoked(release, parcel, facts));
+        let missing = self.parcels().into_iter().filter(|parcel| !facts.has(*parcel) && !is_revoked(*parcel));
         missing.map(|parcel| (parcel, self.holders(parcel).cloned().collect())).collect()
     }
 

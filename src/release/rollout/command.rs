@@ -1,5 +1,6 @@
 //! What a user asks of a balancer, and the results. This module does no I/O.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use scrimp_model::name::{NodeName, SiteName};
@@ -13,7 +14,7 @@ use crate::selector::Identity;
 /// A change of a site's current release.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
-    /// Makes a new release.
+    /// Makes a new release, unless the current one has the same code and variables.
     Deploy(Deploy),
     /// Returns to the kept release with this number, or to the one that the current release has replaced.
     Rollback(Option<u64>),
@@ -34,6 +35,8 @@ pub struct Deploy {
     pub time: u64,
     /// The deployer, for display.
     pub deployer: String,
+    /// The fingerprint of the signer of each parcel above.
+    pub signers: BTreeMap<Digest, String>,
 }
 
 /// Which variables a deploy uses.
@@ -166,6 +169,8 @@ pub struct Summary {
     pub is_shared: bool,
     /// Whether the record of another rollout has replaced it already.
     pub is_superseded: bool,
+    /// Whether the command is a deploy of what was current already.
+    pub is_unchanged: bool,
 }
 
 /// Why a command has not begun.
@@ -182,6 +187,8 @@ pub enum Refusal {
     TooOld(Machine),
     /// This machine has no deployers.
     NoDeployers(Machine),
+    /// This machine is a balancer's, and root has not let it run releases.
+    NoBackend(Machine),
     /// The key of this machine does not permit the site's domains or internal applications.
     Forbidden(Machine),
     /// This machine is running, but its applier does not respond.
@@ -190,6 +197,8 @@ pub enum Refusal {
     Conflict(Conflict),
     /// This parcel of a kept release could not be recovered.
     ParcelMissing(Digest),
+    /// The command needs a part of the release with this number, whose signer is no longer a deployer.
+    Revoked(u64),
     /// Too many commands are waiting, or this one has waited for too long.
     Busy,
     /// The cluster has too many sites.
@@ -232,6 +241,8 @@ pub enum Cause {
     Timeout(Machine),
     /// Another rollout has changed the site, which a partition had hidden.
     Superseded,
+    /// A signer of the release has been removed from the deployers meanwhile.
+    Revoked,
 }
 
 /// The state of a site on one machine.
@@ -269,4 +280,6 @@ pub enum Standing {
     TooOld,
     /// It has no deployers.
     NoDeployers,
+    /// It is a balancer's, and root has not let it run releases.
+    NoBackend,
 }

@@ -2,13 +2,16 @@
 //!
 //! The JSON of these types only grows: a new field needs a default.
 
+use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
 use scrimp_model::name::SiteName;
 use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
 use crate::selector::Selector;
+use crate::signed::StoredMachines;
 
 /// Number of releases that a site keeps.
 const KEPT_MAX: usize = 5;
@@ -40,6 +43,15 @@ pub struct Code {
     pub migrates: bool,
     /// The commit, for display.
     pub commit: String,
+    /// The proof of `machines`, without which no machine removes the site.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signed_machines: Option<Box<StoredMachines>>,
+    /// The value by which a deploy of the same code is recognized.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub identity: Option<Digest>,
+    /// The setting `deadline`, for which a balancer must allow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deadline: Option<Duration>,
 }
 
 /// A numbered pair of code and variables.
@@ -62,6 +74,9 @@ pub struct Release {
     /// The first names of the variables that differ from the previous release, for display.
     #[serde(default)]
     pub changed_variables: Vec<String>,
+    /// The fingerprint of each parcel's signer. So a balancer needs no parcel to know whether it is still valid.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub signers: BTreeMap<Digest, String>,
     /// The fields of later versions, which this one passes on.
     #[serde(flatten)]
     pub unknown: serde_json::Map<String, serde_json::Value>,
@@ -100,12 +115,29 @@ pub struct Record {
     pub deletion: Option<Digest>,
     /// The kept releases, the oldest first.
     pub kept: Vec<Release>,
+    /// The last deploy, if it has made no release because it changed nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub redeploy: Option<Id>,
 }
 
 impl Record {
     /// Returns the state of a site before its first deploy.
     pub(super) fn empty(site: SiteName) -> Self {
-        Self { site, generation: 0, rollout: Id(0), last_number: 0, current: None, deletion: None, kept: Vec::new() }
+        Self {
+            site,
+            generation: 0,
+            rollout: Id(0),
+            last_number: 0,
+            current: None,
+            deletion: None,
+            kept: Vec::new(),
+            redeploy: None,
+        }
+    }
+
+    /// Returns the id of the last deploy. A rollback does not change it.
+    pub(super) fn last_deploy(&self) -> Option<Id> {
+        self.redeploy.or_else(|| Some(self.kept.last()?.id))
     }
 
     /// Returns the current release, unless the site is deleted.
@@ -125,6 +157,13 @@ impl Record {
         self.kept.iter().flat_map(Release::parcels).chain(self.deletion)
     }
 
+    /// Returns the parcels that a machine must accept to follow the record.
+    pub fn current_parcels(&self) -> impl Iterator<Item = Digest> {
+        let machines = self.current().and_then(|release| release.code.signed_machines.as_deref());
+        let release = self.current().into_iter().flat_map(Release::parcels);
+        release.chain(machines.map(StoredMachines::digest)).chain(self.deletion)
+    }
+
     /// Returns the number for a new release. It wraps, because a stolen key may have written any number.
     pub(super) fn next_number(&self) -> u64 {
         let mut number = self.last_number.wrapping_add(1);
@@ -141,6 +180,7 @@ impl Record {
         if self.release(release.number).is_none() {
             self.last_number = release.number;
             self.kept.push(release.clone());
+            self.redeploy = None;
         }
 
         while self.kept.len() > KEPT_MAX && self.forget_oldest(release.previous) {}
@@ -151,6 +191,7 @@ impl Record {
         self.current = None;
         self.deletion = Some(deletion);
         self.kept.clear();
+        self.redeploy = None;
     }
 
     /// Forgets the oldest release that is neither current nor `spared`. Returns whether there was one.

@@ -16,7 +16,7 @@ use super::{Command, Installed, Variables};
 const SELECTORS: [&str; 8] = ["web-*", "web-*", "web-*", "web-* db", "web-* db fleet", "db", "web-1 fleet", "none-*"];
 
 /// The cases that the histories must reach, so that a change cannot make them harmless unnoticed.
-const CASES: [&str; 15] = [
+const CASES: [&str; 20] = [
     "deploy: done",
     "deploy: failed on a machine",
     "deploy: interrupted",
@@ -32,6 +32,11 @@ const CASES: [&str; 15] = [
     "done without a machine that is down",
     "done without a machine that has no veto",
     "site by hand restored",
+    "deploy: unchanged",
+    "unchanged deploy reached a machine",
+    "outdated release withdrawn",
+    "site left a dropped machine",
+    "first deploy undone",
 ];
 
 #[expect(clippy::disallowed_methods, reason = "tests/run sets these variables")]
@@ -44,7 +49,7 @@ fn given_seed() -> Option<u64> {
 }
 
 fn submit_random(world: &mut World, balancer: usize) {
-    let command = match world.rng.u8(..20) {
+    let command = match world.rng.u8(..23) {
         0..3 => Command::Rollback(None),
         3 => Command::Rollback(Some(world.rng.u64(1..4))),
         4 => Command::Delete(world.parcel()),
@@ -52,6 +57,7 @@ fn submit_random(world: &mut World, balancer: usize) {
             let variables = Variables::Replace(world.parcel());
             world.deploy(None, variables)
         }
+        7..10 => world.redeploy(balancer),
         _ => {
             let mut broken = [0, 0];
             if world.rng.u8(..4) == 0 {

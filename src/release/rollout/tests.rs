@@ -1,5 +1,7 @@
 //! Single rules, each in a world without random faults.
 
+mod limits;
+
 use std::time::{Duration, Instant};
 
 use scrimp_model::key::ClusterKey;
@@ -207,19 +209,19 @@ fn machines_switch_together_only_with_port_auto() {
 #[test]
 fn failed_latecomer_leaves_the_rotation_and_has_no_veto() {
     let mut world = world();
-    done(deploy(&mut world, "web-*", GOOD));
+    let old = done(deploy(&mut world, "web-*", GOOD));
     world.cut_machine(WEB[0]);
     done(deploy(&mut world, "web-*", [0, 1 << WEB[0]]));
 
     world.start_machine(WEB[0]);
     world.run(3_600_000);
     assert!(matches!(standing(&world, WEB[0]), Standing::Failed(_)));
-    assert_eq!(world.installed(WEB[0]), Installed::Nothing);
+    assert_eq!((running(&world)[WEB[0]], world.is_withdrawn(WEB[0])), (Some(old.id), true));
     assert!((10..20).contains(&world.counts["latecomer followed"]), "it retries with a backoff");
 
     done(deploy(&mut world, "web-*", [1 << WEB[0], 0]));
     let repaired = done(deploy(&mut world, "web-*", GOOD));
-    assert_eq!(running(&world), on_web(&repaired));
+    assert_eq!((running(&world), world.is_withdrawn(WEB[0])), (on_web(&repaired), false));
 }
 
 #[test]

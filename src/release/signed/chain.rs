@@ -12,7 +12,7 @@ use super::signature::{Signature, fingerprint};
 use super::verifier::{Refusal, Verifier, check_cluster, open, read_time};
 use crate::digest::Digest;
 
-/// Maximum number of parcels that a list keeps. A site has at most ten. The script has this limit too.
+/// Maximum number of parcels that a list keeps. A site has at most three. The script has this limit too.
 pub const KEEPS_MAX: usize = 2000;
 
 /// Maximum size of the parcels of all lists. Their JSON, with escapes and signatures, is larger.
@@ -107,6 +107,10 @@ impl List {
             parcel: text(parcel)?.to_owned(),
             signature,
         })
+    }
+
+    fn find(&self, fingerprint: &str) -> Option<&Deployer> {
+        self.deployers.iter().find(|deployer| deployer.fingerprint() == fingerprint)
     }
 }
 
@@ -203,6 +207,18 @@ impl Chain {
     #[must_use]
     pub fn still_accepts(&self, signature: &Signature, parcel: Digest) -> bool {
         self.signer_of(signature, parcel).is_ok()
+    }
+
+    /// Returns the deployer with this fingerprint, from the newest list that has one.
+    #[must_use]
+    pub fn deployer(&self, fingerprint: &str) -> Option<&Deployer> {
+        [&self.newest].into_iter().chain(self.earlier.iter().rev()).find_map(|list| list.find(fingerprint))
+    }
+
+    /// Whether a parcel has lost its validity, because the deployer with the fingerprint `signer` has been removed.
+    #[must_use]
+    pub fn has_revoked(&self, parcel: Digest, signer: &str) -> bool {
+        !self.newest.keeps.contains(&parcel) && self.newest.find(signer).is_none() && self.deployer(signer).is_some()
     }
 
     /// Returns the form for files and messages.

@@ -1,9 +1,15 @@
 //! What the parcels of a site contain. This module does no I/O.
 
 use std::fmt;
+use std::time::Duration;
 
+use scrimp_model::name::SiteName;
+use serde::{Deserialize, Serialize};
+
+use super::chain::Chain;
 use super::header::{HEADER_BYTES_MAX, Header, InvalidHeader};
-use super::verifier::Refusal;
+use super::signature::Signature;
+use super::verifier::{Refusal, Verified};
 use crate::digest::Digest;
 use crate::selector::Selector;
 
@@ -19,7 +25,10 @@ pub(super) const SMALL_PARCEL_BYTES_MAX: usize = HEADER_BYTES_MAX + TEXT_BYTES_M
 /// Maximum length of the site file's path.
 const PATH_BYTES_MAX: usize = 255;
 
-/// A kind of parcel that belongs to a site: [`Code`], [`Variables`] or [`Deletion`].
+/// The longest `deadline`. A deploy can wait for it twice, and must still end within the time limit of a job.
+pub const DEADLINE_MAX: Duration = Duration::from_mins(15);
+
+/// A kind of parcel that belongs to a site: [`Code`], [`Machines`], [`Variables`] or [`Deletion`].
 pub trait Content: Sized {
     /// The value of the key `kind`.
     const KIND: &'static str;
@@ -48,12 +57,28 @@ pub struct Code {
     pub machines: Selector,
     /// The migration, for `sh -ec`.
     pub migrate: Option<String>,
+    /// How long a new program may take to respond, and then the open requests to finish, if not as long as by default.
+    pub deadline: Option<Duration>,
+    /// Whether the code must not run without variables.
+    pub needs_variables: bool,
     /// The site file's path in the archive. It is relative and has no `..`, but the archive can have a link there.
     pub site_file: String,
     /// The position in the parcel at which the tar.gz begins. It ends with the parcel.
     pub archive_offset: u64,
-    /// The digest of the archive and the settings above. It is the same for a deploy that changes nothing.
+    /// The digest of the files and of their settings in `deploy.conf`. It is the same for a deploy that changes nothing.
     pub identity: Digest,
+}
+
+/// The machines that run a site. Any other may remove it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Machines(pub Selector);
+
+/// A parcel of [`Machines`] in a record. Nothing in it is verified.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredMachines {
+    pub(super) parcel: String,
+    pub(super) signature: Signature,
 }
 
 /// A site's variables.
@@ -80,6 +105,15 @@ impl Payload<'_> {
     }
 }
 
+/// Takes the key `deadline`.
+pub(super) fn read_deadline(header: &mut Header<'_>) -> Result<Option<Duration>, InvalidHeader> {
+    let Some(text) = header.optional::<String>("deadline")? else { return Ok(None) };
+    match humantime::parse_duration(&text) {
+        Ok(deadline) if (Duration::from_secs(1)..=DEADLINE_MAX).contains(&deadline) => Ok(Some(deadline)),
+        _ => Err(InvalidHeader::value("deadline", "write a duration from 1s to 15m in deploy.conf, such as 2m")),
+    }
+}
+
 impl Content for Code {
     const KIND: &'static str = "code";
 
@@ -95,11 +129,38 @@ impl Content for Code {
 
         let machines: Selector = header.required("machines")?;
         let migrate: Option<String> = header.optional("migrate")?;
-        let all =
-            format!("{commit}\n{machines}\n{site_file}\n{}\n{}", migrate.as_deref().unwrap_or(""), payload.digest);
+        let deadline = read_deadline(header)?;
+        let needs_variables = header.optional("needs-variables")?.unwrap_or_default();
+
+        let files = header.optional::<String>("tree")?.unwrap_or_else(|| payload.digest.to_string());
+        let (command, millis) = (migrate.as_deref().unwrap_or(""), deadline.unwrap_or_default().as_millis());
+        let all = format!("{commit}\n{machines}\n{site_file}\n{command}\n{millis}\n{files}");
 
         let (archive_offset, identity) = (payload.offset as u64, Digest::of(all.as_bytes()));
-        Ok(Self { commit, machines, migrate, site_file, archive_offset, identity })
+        Ok(Self { commit, machines, migrate, deadline, needs_variables, site_file, archive_offset, identity })
+    }
+}
+
+impl Content for Machines {
+    const KIND: &'static str = "machines";
+
+    fn read(header: &mut Header<'_>, payload: &Payload<'_>) -> Result<Self, Refusal> {
+        (payload.length == 0).ok_or_else(|| InvalidHeader::value("kind", "the machines have no payload"))?;
+        Ok(Self(header.required("machines")?))
+    }
+}
+
+impl StoredMachines {
+    /// Returns the address of the parcel.
+    #[must_use]
+    pub fn digest(&self) -> Digest {
+        Digest::of(self.parcel.as_bytes())
+    }
+
+    /// Returns the machines, if a deployer has signed them for `site`.
+    pub fn verify(&self, chain: &Chain, site: &SiteName) -> Result<Selector, Refusal> {
+        let verified = Verified::<Machines>::from_parcel(self.parcel.as_bytes(), self.signature.clone(), chain, site)?;
+        Ok(verified.content().0.clone())
     }
 }
 

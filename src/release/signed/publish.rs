@@ -10,7 +10,9 @@ use scrimp_model::name::SiteName;
 
 use super::chain::{Chain, ChainError, KEEPS_MAX};
 use super::header::{HEADER_BYTES_MAX, Header, InvalidHeader};
-use super::parcel::{Code, Content, Deletion, SMALL_PARCEL_BYTES_MAX, Secret, TEXT_BYTES_MAX, Variables};
+use super::parcel::{
+    Code, Content, Deletion, SMALL_PARCEL_BYTES_MAX, Secret, StoredMachines, TEXT_BYTES_MAX, Variables, read_deadline,
+};
 use super::signature::{InvalidSignature, SIGNATURE_BYTES_MAX, Signature};
 use super::verifier::{PARCEL_BYTES_MAX, Refusal, Verified, Verifier};
 use crate::digest::Digest;
@@ -21,6 +23,9 @@ const REQUEST_FORMAT: &str = "scrimp-publish 1";
 
 /// Maximum size of the line before a part.
 const PART_LINE_BYTES_MAX: u64 = 64;
+
+/// Maximum size of the part `machines`, which goes into a record.
+const MACHINES_BYTES_MAX: u64 = 8 * 1024;
 
 /// The size of the pieces in which code is copied.
 const PIECE_BYTES: usize = 64 * 1024;
@@ -39,6 +44,8 @@ pub enum Request {
     Deploy {
         /// The code.
         code: Box<Verified<Code>>,
+        /// Its `machines`, signed on their own.
+        machines: Box<StoredMachines>,
         /// What came of the file `SITE.env`.
         variables: DeployVariables,
         /// The value of `--watch`.
@@ -75,6 +82,15 @@ pub enum DeployVariables {
     Replace(Box<Verified<Variables>>),
 }
 
+/// What a new list of deployers must keep valid: the current releases and the deletions.
+#[derive(Debug, Default)]
+pub struct Keeps {
+    /// Their parcels.
+    pub parcels: BTreeSet<Digest>,
+    /// A line about each, for the user.
+    pub lines: Vec<String>,
+}
+
 /// Why a request is refused.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
@@ -104,16 +120,17 @@ pub enum RequestError {
     Chain(#[from] ChainError),
 }
 
-/// Returns the reply to [`Request::Ask`]. `keeps` has the parcels that a new list of deployers must keep valid: those
-/// of all kept releases, and the deletions.
-pub fn reply(chain: &Chain, is_released: bool, keeps: &BTreeSet<Digest>) -> Result<String, ChainError> {
-    (keeps.len() <= KEEPS_MAX).ok_or(ChainError::TooManyKeeps)?;
+/// Returns the reply to [`Request::Ask`].
+pub fn reply(chain: &Chain, is_released: bool, has_variables: bool, keeps: &Keeps) -> Result<String, ChainError> {
+    (keeps.parcels.len() <= KEEPS_MAX).ok_or(ChainError::TooManyKeeps)?;
 
     let (cluster, number, newest) = (chain.cluster(), chain.number(), chain.anchor());
-    let released = if is_released { "yes" } else { "no" };
-    let keeps: String = keeps.iter().map(|digest| format!("keep {digest}\n")).collect();
+    let [released, variables] = [is_released, has_variables].map(|is_true| if is_true { "yes" } else { "no" });
+    let about = keeps.lines.iter().map(|line| format!("about {}\n", line.replace(char::is_control, " ")));
+    let keeps: String = keeps.parcels.iter().map(|digest| format!("keep {digest}\n")).chain(about).collect();
     Ok(format!(
-        "scrimp-reply 1\ncluster {cluster}\nreleased {released}\nnumber {number}\nnewest {newest}\n{keeps}end\n"
+        "scrimp-reply 1\ncluster {cluster}\nreleased {released}\nvariables {variables}\nnumber {number}\n\
+         newest {newest}\n{keeps}end\n"
     ))
 }
 
@@ -128,6 +145,7 @@ pub fn read_request(input: impl Read, chain: &Chain, code: impl Write) -> Result
     let request = match header.required::<String>("action")?.as_str() {
         "ask" => {
             read_watch(&mut header)?;
+            read_deadline(&mut header)?;
             Request::Ask { site: header.optional("site")?, machines: header.optional("machines")? }
         }
         "deploy" => reader.deploy(&header.required("site")?, read_watch(&mut header)?, code)?,
@@ -197,8 +215,20 @@ impl<R: Read> Reader<'_, R> {
         };
 
         let part = if matches!(variables, DeployVariables::Absent) { part } else { self.part()? };
-        let code = Box::new(self.code(&part.named("code")?, site, code)?);
-        Ok(Request::Deploy { code, variables, watch })
+        let machines = Box::new(self.machines(&part.named("machines")?)?);
+        let selector = machines.verify(self.chain, site)?;
+
+        let part = self.part()?.named("code")?;
+        let code = Box::new(self.code(&part, site, code)?);
+        (selector == code.content().machines).ok_or_else(|| InvalidHeader::value("machines", "the code has others"))?;
+        Ok(Request::Deploy { code, machines, variables, watch })
+    }
+
+    fn machines(&mut self, part: &Part) -> Result<StoredMachines, RequestError> {
+        let signature = self.signature(part)?;
+        (part.bytes <= MACHINES_BYTES_MAX).ok_or_else(|| InvalidHeader::value("machines", "it is too long"))?;
+        let parcel = String::from_utf8(self.bytes(part.bytes)?).map_err(|_| Refusal::Changed)?;
+        Ok(StoredMachines { parcel, signature })
     }
 
     fn code(&mut self, part: &Part, site: &SiteName, mut copy: impl Write) -> Result<Verified<Code>, RequestError> {

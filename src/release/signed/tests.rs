@@ -81,6 +81,10 @@ fn code(chain: &Chain, archive: &str) -> String {
     parcel(chain, "code", &format!("commit 0123456789ab\nmachines web-*\nsite-file scrimp.toml\n\n{archive}"))
 }
 
+fn machines(chain: &Chain, selector: &str) -> String {
+    parcel(chain, "machines", &format!("machines {selector}\n\n"))
+}
+
 fn variables(chain: &Chain, file: &str) -> String {
     parcel(chain, "variables", &format!("nonce {}\n\n{file}", Digest([7; 32])))
 }

@@ -7,7 +7,7 @@ use scrimp_model::backoff::Backoff;
 use scrimp_model::name::{NodeName, SiteName};
 use serde::{Deserialize, Serialize};
 
-use super::{ApplierAction, Job, JobResult, SESSIONS_MAX};
+use super::{ApplierAction, Job, JobResult, Local, Removal, SESSIONS_MAX};
 use crate::digest::Digest;
 use crate::rollout::message::{
     Claim, Fault, Installed, LEASE, Lease, Output, Reached, SiteOrder, SiteReport, Step, Text,
@@ -32,6 +32,8 @@ pub struct SiteState {
     is_admitted: bool,
     /// Whether a release is installed that the applier is not removing. If it is gone, a user has deleted it.
     is_present: bool,
+    /// Whether a rollout has brought the site here, and none has become current since. Only then it may go unsigned.
+    is_tentative: bool,
     /// The deploys that a user's `scrimp delete` overrules. Any other ends the stop.
     stopped: Vec<Id>,
     /// Whether a site that was deployed by hand is still the one to return to.
@@ -52,7 +54,7 @@ impl SiteState {
     }
 
     fn last_deploy(&self) -> Option<Id> {
-        Some(self.record()?.kept.last()?.id)
+        self.record()?.last_deploy()
     }
 
     fn is_stopped(&self) -> bool {
@@ -93,6 +95,7 @@ pub(super) struct Site {
     state: SiteState,
     saved: SiteState,
     installed: Installed,
+    is_withdrawn: bool,
     /// The last order of each balancer, and when it expires.
     orders: BTreeMap<NodeName, (SiteOrder, Instant)>,
     lease: Option<(NodeName, Lease)>,
@@ -109,6 +112,7 @@ impl Site {
             saved: state.clone(),
             state,
             installed: Installed::Nothing,
+            is_withdrawn: false,
             orders: BTreeMap::new(),
             lease: None,
             job: None,
@@ -174,18 +178,20 @@ impl Site {
         &mut self,
         name: &SiteName,
         identity: &Identity,
-        installed: Installed,
+        local: &Local,
         now: Instant,
         actions: &mut Vec<ApplierAction>,
     ) {
         self.update_lease(now);
         if self.job.is_none() {
-            self.observe(installed);
+            self.is_withdrawn = local.withdrawn.contains(name);
+            self.observe(local.sites.get(name).copied().unwrap_or_default());
         }
 
         // A fault is about one release, and ends when the machine runs that.
         let wanted = self.state.wanted(identity).map(|release| release.id);
-        self.setback.take_if(|setback| setback.wanted != wanted || self.installed.release() == wanted);
+        let has_arrived = self.runs(wanted);
+        self.setback.take_if(|setback| setback.wanted != wanted || has_arrived);
 
         let next = if self.job.is_none() { self.next_job(identity, now) } else { None };
         if next.is_some() || self.state != self.saved {
@@ -202,6 +208,11 @@ impl Site {
                 actions.push(self.pruned.insert(prune).clone());
             }
         }
+    }
+
+    /// Whether this release is in rotation. For `None`, whether the machine has no release.
+    fn runs(&self, release: Option<Id>) -> bool {
+        self.installed.release() == release && (release.is_none() || !self.is_withdrawn)
     }
 
     /// Returns the claim that has the lease.
@@ -255,8 +266,16 @@ impl Site {
         let is_kept =
             |id: Option<Id>| state.record().is_some_and(|record| record.kept.iter().any(|r| Some(r.id) == id));
         let (runs_kept, has_tried_kept) = (is_kept(installed.release()), is_kept(state.trial));
-        state.is_admitted |= runs_kept || has_tried_kept;
+        let has_tried_last = state.trial.is_some() && state.trial == state.last_deploy();
         state.is_present = installed.release().is_some();
+        state.is_tentative &= state.is_present && (!runs_kept || state.is_stopped());
+
+        // No record can make the machine wait for a deploy, and so remove the site, once that is there to stay.
+        let is_settled = state.is_present && !state.is_tentative;
+        state.is_admitted |= is_settled || runs_kept || has_tried_kept || has_tried_last;
+        if is_settled || matches!(installed, Installed::ByHand { .. }) {
+            state.stopped.clear();
+        }
 
         match installed {
             Installed::ByHand { has_variables } => (state.is_by_hand, state.has_own_variables) = (true, has_variables),
@@ -279,15 +298,11 @@ impl Site {
         let staged = self.staged.take();
         let wanted = self.state.wanted(identity);
         let is_waiting = self.setback.as_ref().is_some_and(|setback| now < setback.retry_at);
-        if is_waiting || self.installed.release() == wanted.map(|release| release.id) {
+        if is_waiting || self.runs(wanted.map(|release| release.id)) {
             return None;
         }
 
-        let Some(release) = wanted.cloned() else {
-            // A missing record removes nothing but the trial of a first deploy.
-            let has_reason = self.state.record.is_some() || self.state.trial.is_some();
-            return has_reason.then(|| (Purpose::Follow(None), self.clear()));
-        };
+        let Some(release) = wanted.cloned() else { return Some((Purpose::Follow(None), self.clear()?)) };
         if self.would_lose_variables(&release) {
             self.set_back(Some(release.id), Fault::WouldLoseVariables, now);
             return None;
@@ -308,14 +323,24 @@ impl Site {
         }
 
         setback.has_withdrawn = true;
-        Some((Purpose::Withdraw, self.clear()))
+        let is_undone = self.state.is_tentative || self.state.is_by_hand;
+        let job = if is_undone { self.clear() } else { (!self.is_withdrawn).then_some(Job::Withdraw) };
+        Some((Purpose::Withdraw, job?))
     }
 
-    /// Returns the job that takes the installed release away.
-    fn clear(&mut self) -> Job {
+    /// Returns the job that takes the installed release away. A missing record is no reason for that.
+    fn clear(&mut self) -> Option<Job> {
+        let job = if self.state.is_by_hand {
+            Job::Restore
+        } else if self.state.is_tentative {
+            Job::Remove(Removal::Undone)
+        } else {
+            let record = self.state.record()?;
+            let dropped = record.current().map(|release| Removal::Dropped(release.code.clone()));
+            Job::Remove(dropped.or_else(|| record.deletion.map(Removal::Deleted))?)
+        };
         self.state.is_present = false;
-        let deletion = self.state.record().and_then(|record| record.deletion);
-        if self.state.is_by_hand { Job::Restore } else { Job::Remove { deletion } }
+        Some(job)
     }
 
     fn would_lose_variables(&self, release: &Release) -> bool {
@@ -337,6 +362,7 @@ impl Site {
                 if self.state.trial != Some(rollout) =>
             {
                 self.state.trial = Some(rollout);
+                self.state.is_tentative |= self.installed.release().is_none();
                 return Some((purpose, Job::Activate { release, migrate, watch }));
             }
             _ => Fault::InvalidOrder,

@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 use super::BalancerAction;
 use super::leases::{Leases, Member, PATIENCE};
 use super::plan::{self, Plan};
-use super::view::{View, naming};
+use super::view::{View, is_valid, naming};
 use crate::digest::Digest;
 use crate::rollout::command::{Cause, Command, Machine, MachineStatus, Outcome, Progress, Refusal, Standing, Summary};
 use crate::rollout::message::{Claim, LEASE, Reached, Step, Text};
 use crate::rollout::record::{Id, Record, Release};
+use crate::signed::DEADLINE_MAX;
 
 /// Time between two renewals of the leases.
 const BEAT: Duration = Duration::from_secs(10);
@@ -84,6 +85,16 @@ impl Rollout {
     /// Returns the release, once it has passed the checks.
     pub(super) fn release(&self) -> Option<&Release> {
         self.plan.as_ref()?.record.current()
+    }
+
+    fn is_unchanged(&self) -> bool {
+        self.plan.as_ref().is_some_and(|plan| plan.is_unchanged)
+    }
+
+    /// Returns [`DELAY_MAX`], and the time for which a machine can wait for the deadline of either release.
+    fn delay_max(&self, view: &View<'_>) -> Duration {
+        let deadline = self.release().into_iter().chain(view.current()).filter_map(|it| it.code.deadline).max();
+        DELAY_MAX + 2 * deadline.unwrap_or_default().min(DEADLINE_MAX)
     }
 
     pub(super) fn parcels(&self) -> impl Iterator<Item = Digest> {
@@ -171,6 +182,7 @@ impl Rollout {
         }
 
         let target = target?;
+        target.iter().try_for_each(|release| plan::check_signers(release, view))?;
         if let Some(parcel) = target.iter().flat_map(Release::parcels).find(|parcel| !view.facts.has(*parcel)) {
             let is_late = now.duration_since(self.since) > DELAY_MAX;
             return if is_late { Err(Refusal::ParcelMissing(parcel)) } else { Ok(None) };
@@ -178,7 +190,8 @@ impl Rollout {
 
         let plan = plan::make(self.id, &self.command, target, view)?;
         if plan.record.current.is_some() && !self.leases.members.values().any(|member| member.activates) {
-            return Err(Refusal::NoMachine);
+            plan.is_unchanged.ok_or(Refusal::NoMachine)?;
+            self.applying = Progress::Starting;
         }
         Ok(Some(plan))
     }
@@ -190,7 +203,7 @@ impl Rollout {
         (self.phase, self.since, self.plan) = (Phase::Copy, now, Some(plan));
 
         // The copies of a kept release exist, and a broken store must not stop a rollback.
-        if matches!(self.command, Command::Rollback(_)) {
+        if matches!(self.command, Command::Rollback(_)) || self.is_unchanged() {
             self.shared = Some(Ok(()));
             return None;
         }
@@ -201,6 +214,9 @@ impl Rollout {
     fn apply(&mut self, view: &View<'_>, now: Instant) -> Result<bool, Cause> {
         if self.plan.as_ref().is_some_and(|plan| plan.base != view.digest()) {
             return Err(Cause::Superseded);
+        }
+        if self.release().is_some_and(|release| !is_valid(release, view.facts)) {
+            return Err(Cause::Revoked);
         }
         self.check_members(view, now)?;
 
@@ -260,12 +276,12 @@ impl Rollout {
         }
 
         self.leases.members.retain(|machine, _| !lost.contains(machine));
-        let has_machine = self.leases.members.values().any(|member| member.activates);
+        let has_machine = self.is_unchanged() || self.leases.members.values().any(|member| member.activates);
         self.first_loss.take_if(|_| !has_machine).map_or(Ok(()), Err)
     }
 
     fn trouble(&self, machine: &Machine, member: &Member, view: &View<'_>, now: Instant) -> Option<Cause> {
-        let work_max = if member.has_veto { STEP_MAX } else { DELAY_MAX };
+        let work_max = if member.has_veto { STEP_MAX } else { self.delay_max(view) };
         let limit = match member.step {
             Step::Activate { watch, .. } => work_max.saturating_add(watch.unwrap_or_default()),
             Step::Stage => work_max,
@@ -303,7 +319,7 @@ impl Rollout {
             _ if self.is_proven && self.is_seamless => (staged.len(), false, None),
             _ if self.is_proven => (usize::from(!is_switching), false, None),
             Command::Deploy(deploy) => {
-                let migrate = deploy.code.as_ref().is_some_and(|code| code.migrates);
+                let migrate = deploy.code.as_ref().is_some_and(|code| code.migrates) && !self.is_unchanged();
                 (usize::from(!is_switching && !is_staging), migrate, deploy.watch)
             }
             Command::Rollback(_) | Command::Delete(_) => (usize::from(!is_switching), false, None),
@@ -348,6 +364,7 @@ impl Rollout {
             machines,
             is_shared: self.shared == Some(Ok(())),
             is_superseded,
+            is_unchanged: self.is_unchanged(),
         };
         Some(if is_done { Outcome::Done(summary) } else { Outcome::Unconfirmed(summary) })
     }
@@ -394,7 +411,7 @@ impl Rollout {
     fn is_worth_waiting(&self, machines: &[MachineStatus], view: &View<'_>, now: Instant) -> bool {
         machines.iter().filter(|status| is_open(status)).any(|status| {
             let is_working = view.report(&status.machine).is_some_and(|report| report.is_working);
-            now.duration_since(self.since) < if is_working { DELAY_MAX } else { PATIENCE }
+            now.duration_since(self.since) < if is_working { self.delay_max(view) } else { PATIENCE }
         })
     }
 }

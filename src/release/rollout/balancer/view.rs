@@ -32,6 +32,16 @@ pub(super) fn is_for(release: &Release, machine: &Machine, facts: &dyn Facts) ->
     naming(release, machine).is_some() && facts.permits(machine, release.code.digest)
 }
 
+/// Whether `parcel` is a part of `release` that is no longer valid.
+pub(super) fn is_revoked(release: &Release, parcel: Digest, facts: &dyn Facts) -> bool {
+    release.signers.get(&parcel).is_some_and(|signer| facts.is_revoked(parcel, signer))
+}
+
+/// Whether all parts of `release` are still valid.
+pub(super) fn is_valid(release: &Release, facts: &dyn Facts) -> bool {
+    !release.parcels().any(|parcel| is_revoked(release, parcel, facts))
+}
+
 /// Returns why a machine takes `release` only from a deploy.
 pub(super) fn held_back(release: &Release, machine: &Machine, report: &SiteReport) -> Option<Standing> {
     if report.is_stopped {
@@ -69,6 +79,11 @@ impl<'a> View<'a> {
 
     pub(super) fn ready(&self) -> impl Iterator<Item = &'a Machine> + use<'a> {
         self.balancer.roster.iter().filter(|(_, presence)| **presence == Presence::Ready).map(|(machine, _)| machine)
+    }
+
+    /// Whether a machine is a balancer's that takes no releases.
+    pub(super) fn lacks_backend(&self, machine: &Machine) -> bool {
+        self.balancer.roster.get(machine) == Some(&Presence::NoBackend)
     }
 
     /// Returns what a machine has said about the site, or `None` if it has no session.
@@ -145,6 +160,10 @@ impl<'a> View<'a> {
             Some(Presence::Ready) => {}
             Some(Presence::TooOld) => return Some(Standing::TooOld),
             Some(Presence::NoDeployers) => return Some(Standing::NoDeployers),
+            Some(Presence::NoBackend) => {
+                let is_listed = release.is_some_and(|release| naming(release, machine) == Some(Match::Exact));
+                return is_listed.then_some(Standing::NoBackend);
+            }
             Some(Presence::Down) | None => return Some(Standing::Down),
         }
         let code = release.map(|release| release.code.digest);

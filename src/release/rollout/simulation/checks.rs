@@ -41,6 +41,8 @@ pub(crate) struct Past {
     /// The rollouts whose record the machine has had while it ran their release.
     confirmed: BTreeSet<Id>,
     has_activated: bool,
+    /// Whether a rollout has brought the site here, and the machine has not run a current release since.
+    is_new: bool,
     /// Whether it has ever failed to follow its record.
     has_failed: bool,
     /// The latest deploy in the machine's record when a user deleted the site, until it is activated again.
@@ -67,7 +69,7 @@ impl World {
     }
 
     fn last_deploy_of(&self, machine: usize) -> Option<Id> {
-        Some(self.record_of(machine)?.kept.last()?.id)
+        self.record_of(machine)?.last_deploy()
     }
 
     fn naming(&self, release: &Release, machine: usize) -> Option<Match> {
@@ -97,7 +99,9 @@ impl World {
         let installed = self.installed(machine).release();
         let Some(record) = self.hosts[machine].state.as_ref().and_then(SiteState::record) else { return };
         if record.current().map(|release| release.id) == installed {
-            self.history.machines[machine].confirmed.insert(record.rollout);
+            let past = &mut self.history.machines[machine];
+            past.confirmed.insert(record.rollout);
+            past.is_new &= installed.is_none() || past.was_stopped || self.hosts[machine].job.is_some();
         }
     }
 
@@ -155,15 +159,25 @@ impl World {
                 self.history.machines[machine].staged_on_trial.take_if(|id| *id == release.id);
             }
             Job::Activate { release, migrate, .. } => self.check_activation(machine, release, *migrate),
-            Job::Remove { .. } => {
-                self.ensure(installed.is_some(), "only a release is removed");
-                let current = self.record_of(machine).and_then(Record::current);
-                if current.is_some_and(|release| self.breaks(release, machine).contains(&true)) {
-                    self.count("outdated release withdrawn");
-                }
-            }
+            Job::Remove(removal) => self.check_removal(machine, removal),
+            Job::Withdraw => self.count("outdated release withdrawn"),
             Job::Restore => self.count("site by hand restored"),
         }
+    }
+
+    fn check_removal(&mut self, machine: usize, removal: &Removal) {
+        self.ensure(self.installed(machine).release().is_some(), "only a release is removed");
+        let (has_reason, case) = match removal {
+            Removal::Deleted(parcel) => {
+                (self.history.commands.values().any(|it| *it == Command::Delete(*parcel)), "deleted site removed")
+            }
+            Removal::Dropped(code) => {
+                (code.machines.matches(&self.hosts[machine].machine.identity).is_none(), "site left a dropped machine")
+            }
+            Removal::Undone => (self.history.machines[machine].is_new, "first deploy undone"),
+        };
+        self.ensure(has_reason, "only the undoing of a first deploy removes a site without a signature");
+        self.count(case);
     }
 
     fn check_activation(&mut self, machine: usize, release: &Release, migrate: bool) {
@@ -192,8 +206,15 @@ impl World {
 
         let switching = self.hosts.iter().filter(|host| matches!(host.job, Some(Job::Activate { .. }))).count();
         self.history.most_switching = self.history.most_switching.max(switching + 1);
+        let is_empty = self.installed(machine).release().is_none();
+        let is_current = self.record_of(machine).and_then(Record::current).is_some_and(|it| it.id == release.id);
+        if is_trial && is_empty && is_current {
+            self.count("unchanged deploy reached a machine");
+        }
+
         let past = &mut self.history.machines[machine];
         past.has_activated = true;
+        past.is_new |= is_trial && is_empty;
         past.trials.extend(is_deploy.then_some(release.id));
     }
 
@@ -224,6 +245,7 @@ impl World {
         }
 
         self.count(match (&self.history.commands[&id], &outcome) {
+            (Command::Deploy(_), Outcome::Done(summary)) if summary.is_unchanged => "deploy: unchanged",
             (Command::Deploy(_), Outcome::Done(_)) => "deploy: done",
             (Command::Rollback(_), Outcome::Done(_)) => "rollback: done",
             (Command::Delete(_), Outcome::Done(_)) => "delete: done",
@@ -292,7 +314,9 @@ impl World {
             return self.count("all copies of a parcel lost");
         }
 
-        let serves = |machine| current.is_some_and(|release| self.installed(machine).release() == Some(release.id));
+        let serves = |machine| {
+            !self.is_withdrawn(machine) && current.is_some_and(|it| self.installed(machine).release() == Some(it.id))
+        };
         for machine in 0..MACHINES {
             let (past, installed) = (&self.history.machines[machine], self.installed(machine));
             let named = current.and_then(|release| self.naming(release, machine));
@@ -301,7 +325,7 @@ impl World {
             let may_wait = past.was_stopped || named == Some(Match::Exact) && !has_served;
 
             if installed.release().is_some() {
-                let is_last_resort = !is_able && !(0..MACHINES).any(serves);
+                let is_last_resort = !is_able && (self.is_withdrawn(machine) || !(0..MACHINES).any(serves));
                 self.ensure(named.is_some() && (serves(machine) || is_last_resort), "all end with the same release");
             } else {
                 self.ensure(named.is_none() || !is_able || may_wait, "each named machine ends with the release");

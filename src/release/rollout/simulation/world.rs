@@ -28,11 +28,17 @@ pub(crate) struct Disk {
     /// The machines whose keys do not permit the site.
     pub forbidden: Vec<Machine>,
     pub conflict: Option<Conflict>,
+    /// The parcels of removed deployers.
+    pub revoked: Vec<Digest>,
 }
 
 impl Facts for Disk {
     fn has(&self, parcel: Digest) -> bool {
         self.parcels.contains(&parcel)
+    }
+
+    fn is_revoked(&self, parcel: Digest, _: &str) -> bool {
+        self.revoked.contains(&parcel)
     }
 
     fn permits(&self, machine: &Machine, code: Digest) -> bool {
@@ -210,6 +216,10 @@ impl World {
 
     pub(crate) fn installed(&self, machine: usize) -> Installed {
         self.hosts[machine].local.sites.get(&self.site).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn is_withdrawn(&self, machine: usize) -> bool {
+        self.hosts[machine].local.withdrawn.contains(&self.site)
     }
 
     pub(crate) fn run(&mut self, duration: u64) {
@@ -455,7 +465,8 @@ impl World {
         self.log(format_args!("{} starts {job:?}", NAMES[machine]));
         self.check_job(machine, &job);
         let watch = if let Job::Activate { watch: Some(watch), .. } = &job { watch.as_secs() * 1_000 } else { 0 };
-        let delay = watch + self.rng.u64(100..4_000);
+        let start = if let Job::Activate { release, .. } = &job { release.code.deadline } else { None };
+        let delay = watch + start.map_or(0, |start| start.as_secs() * 1_000) + self.rng.u64(100..4_000);
 
         assert!(self.hosts[machine].job.replace(job).is_none(), "seed {}: two jobs at once", self.seed);
         self.schedule(delay, Event::JobEnd(machine, self.hosts[machine].boots));
@@ -497,12 +508,17 @@ impl World {
                 }
                 Installed::Release { id: release.id }
             }
-            Job::Remove { deletion: Some(parcel) } if !self.fetch(machine, parcel) => return failed,
-            Job::Remove { .. } => Installed::Nothing,
+            Job::Remove(Removal::Deleted(parcel)) if !self.fetch(machine, parcel) => return failed,
+            Job::Remove(_) => Installed::Nothing,
+            Job::Withdraw => {
+                self.hosts[machine].local.withdrawn.insert(self.site.clone());
+                return JobResult::Done;
+            }
             Job::Restore => self.hosts[machine].saved_by_hand.expect("the site by hand is saved"),
         };
         self.log(format_args!("{} has {installed:?}", NAMES[machine]));
         self.hosts[machine].local.sites.insert(self.site.clone(), installed);
+        self.hosts[machine].local.withdrawn.clear();
         JobResult::Done
     }
 }
@@ -516,12 +532,32 @@ impl World {
     pub(crate) fn code(&mut self, machines: &str, broken: [u8; 2]) -> Code {
         let digest = self.parcel();
         self.broken.insert(digest, broken);
-        Code { digest, machines: machines.parse().unwrap(), migrates: true, commit: "7b420def".to_owned() }
+        Code {
+            digest,
+            machines: machines.parse().unwrap(),
+            migrates: true,
+            commit: "7b420def".to_owned(),
+            signed_machines: None,
+            identity: Some(digest),
+            deadline: None,
+        }
+    }
+
+    /// Returns a deploy of the code that is current at a balancer, in a new parcel.
+    pub(crate) fn redeploy(&mut self, balancer: usize) -> Command {
+        let current = self.nodes[balancer].disk.record.as_ref().and_then(|sealed| sealed.record().current().cloned());
+        let code = current.map(|release| {
+            let digest = self.parcel();
+            self.broken.insert(digest, self.broken[&release.code.digest]);
+            Code { digest, ..release.code }
+        });
+        self.deploy(code, Variables::Keep)
     }
 
     pub(crate) fn deploy(&mut self, code: Option<Code>, variables: Variables) -> Command {
         let watch = self.is_unlucky(8).then_some(Duration::from_secs(60));
-        Command::Deploy(Deploy { code, variables, watch, time: self.time, deployer: "ada".to_owned() })
+        let signers = code.iter().map(|code| (code.digest, "SHA256:key".to_owned())).collect();
+        Command::Deploy(Deploy { code, variables, watch, time: self.time, deployer: "ada".to_owned(), signers })
     }
 
     pub(crate) fn submit(&mut self, balancer: usize, command: Command) -> Id {
@@ -611,6 +647,7 @@ impl World {
         if host.core.is_some() && host.job.is_none() && self.installed(machine).release().is_some() {
             self.note_stop(machine);
             self.hosts[machine].local.sites.clear();
+            self.hosts[machine].local.withdrawn.clear();
             self.step_machine(machine);
         }
     }

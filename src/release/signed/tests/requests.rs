@@ -16,7 +16,9 @@ fn part(name: &str, parcel: &str, key: &Key) -> String {
 fn request_that_is_cut_anywhere_is_incomplete() {
     let key = Key::new();
     let chain = cluster_of(&key.public());
-    let parts = part("variables", &variables(&chain, "A=1"), &key) + &part("code", &code(&chain, "archive"), &key);
+    let parts = part("variables", &variables(&chain, "A=1"), &key)
+        + &part("machines", &machines(&chain, "web-*"), &key)
+        + &part("code", &code(&chain, "archive"), &key);
     let request = format!("{DEPLOY}{parts}end\n").into_bytes();
 
     read_request(&request[..], &chain, io::sink()).unwrap();
@@ -34,6 +36,7 @@ fn request_that_is_cut_anywhere_is_incomplete() {
 fn bad_request_is_refused_before_its_code_is_stored() {
     let (key, stranger) = (Key::new(), Key::new());
     let chain = cluster_of(&key.public());
+    let start = DEPLOY.to_owned() + &part("machines", &machines(&chain, "web-*"), &key);
 
     for (request, message) in [
         (String::new(), "does not begin with `scrimp-publish 1`"),
@@ -42,19 +45,40 @@ fn bad_request_is_refused_before_its_code_is_stored() {
         ("scrimp-publish 1\naction ask\nwatch 25h\n\n".to_owned(), "from 1ms to 24h"),
         ("scrimp-publish 1\naction ask\nforce yes\n\n".to_owned(), "unknown key force"),
         ("scrimp-publish 1\naction ask\n\n".to_owned(), "lacks `end`"),
-        (DEPLOY.to_owned(), "lacks `code`"),
-        (format!("{DEPLOY}code 300 {}\n", PARCEL_BYTES_MAX + 1), "more than 1 GiB"),
-        (format!("{DEPLOY}code {} 1\n", u64::MAX), "signature is not"),
+        ("scrimp-publish 1\naction ask\ndeadline 16m\n\n".to_owned(), "from 1s to 15m"),
+        (DEPLOY.to_owned(), "lacks `machines`"),
+        (start.clone(), "lacks `code`"),
+        (format!("{DEPLOY}{}", part("machines", &code(&chain, ""), &key)), "not signed as machines"),
+        (format!("{start}code 300 {}\n", PARCEL_BYTES_MAX + 1), "more than 1 GiB"),
+        (format!("{start}code {} 1\n", u64::MAX), "signature is not"),
         (format!("{DEPLOY}local-variables 0 {}\n", u64::MAX), "more than 256 KiB"),
         (format!("{DEPLOY}variables 0 3\nA=1"), "signature is not"),
         (format!("{DEPLOY}{}", part("variables", &code(&chain, ""), &key)), "not signed as variables"),
-        (format!("{DEPLOY}{}", part("code", &code(&chain, ""), &stranger)), "is not a deployer's"),
+        (format!("{start}{}", part("code", &code(&chain, ""), &stranger)), "is not a deployer's"),
     ] {
         let mut stored = Vec::new();
         let error = read_request(request.as_bytes().chain(io::repeat(b'x')), &chain, &mut stored).unwrap_err();
         assert!(error.to_string().contains(message), "{request}: {error}");
         assert!(stored.is_empty(), "{request}");
     }
+}
+
+#[test]
+#[ignore = "needs ssh-keygen"]
+fn machines_are_those_of_the_code_and_prove_nothing_once_changed() {
+    let key = Key::new();
+    let chain = cluster_of(&key.public());
+    let read = |selector| {
+        let parts = part("machines", &machines(&chain, selector), &key) + &part("code", &code(&chain, ""), &key);
+        read_request(format!("{DEPLOY}{parts}end\n").as_bytes(), &chain, io::sink())
+    };
+    assert!(read("db").unwrap_err().to_string().contains("the code has others"));
+
+    let Ok(Request::Deploy { machines, .. }) = read("web-*") else { panic!("no code") };
+    assert_eq!(machines.verify(&chain, &shop()), Ok("web-*".parse().unwrap()));
+    assert_eq!(machines.verify(&chain, &"blog".parse().unwrap()), Err(Refusal::OtherSite(shop())));
+    let changed = StoredMachines { parcel: machines.parcel.replace("web-*", "db"), ..*machines };
+    assert_eq!(changed.verify(&chain, &shop()), Err(Refusal::Changed));
 }
 
 /// Returns the most memory that this process has had, in KiB.
@@ -78,7 +102,8 @@ fn largest_release_takes_little_memory() {
         .args(["-Y", "sign", "-n", "scrimp-parcel", "-f"])
         .args([&key.path(), &path]));
     let signature = fs::read_to_string(path.with_extension("sig")).unwrap();
-    let start = format!("{DEPLOY}code {} {PARCEL_BYTES_MAX}\n{signature}", signature.len());
+    let machines = part("machines", &machines(&chain, "web-*"), &key);
+    let start = format!("{DEPLOY}{machines}code {} {PARCEL_BYTES_MAX}\n{signature}", signature.len());
 
     let before = peak_memory();
     let request = start.as_bytes().chain(fs::File::open(path).unwrap()).chain(&b"end\n"[..]);

@@ -1,6 +1,5 @@
 //! Runs `deploy/examples/deploy` with dash and with BusyBox, and verifies what it sends. `bin/ssh` records that.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
@@ -71,7 +70,7 @@ impl Laptop {
     }
 
     fn reply(&self, is_released: bool) {
-        self.write("reply", reply(&self.chain, is_released, &BTreeSet::new()).unwrap());
+        self.write("reply", reply(&self.chain, is_released, false, &Keeps::default()).unwrap());
     }
 
     #[expect(clippy::disallowed_methods, reason = "the script needs the programs of this machine")]
@@ -188,6 +187,26 @@ fn commit_is_signed_with_its_settings_and_always_packed_alike() {
 
 #[test]
 #[ignore = "interop: needs ssh-keygen, Git, dash and BusyBox"]
+fn built_code_is_the_same_until_its_files_or_its_deadline_change() {
+    for laptop in laptops() {
+        let deploy = |input: &str, lines: &str| {
+            laptop.write("input", input);
+            laptop.configure(&format!("build = cp ~/input output\ninclude = output\n{lines}"));
+            laptop.deploy_code(&[]).0.content().clone()
+        };
+        let first = deploy("one", "");
+        let (other, slow) = (deploy("two", ""), deploy("one", "deadline = 2m"));
+        assert!(other.identity != first.identity && slow.identity != first.identity);
+        assert_eq!((first.deadline, slow.deadline), (None, Some(Duration::from_mins(2))));
+
+        // The archive has the time of the build.
+        std::thread::sleep(Duration::from_secs(1));
+        assert_eq!(deploy("one", "").identity, first.identity);
+    }
+}
+
+#[test]
+#[ignore = "interop: needs ssh-keygen, Git, dash and BusyBox"]
 fn variables_are_signed_only_at_first_or_on_request() {
     const FILE: &[u8] = b"\xff\xfeA\0=\x001\0\r\0\n\0";
     for laptop in laptops() {
@@ -204,6 +223,21 @@ fn variables_are_signed_only_at_first_or_on_request() {
 
         laptop.reply(false);
         assert!(matches!(laptop.deploy_code(&[]).1, DeployVariables::First(signed) if signed.content().file() == FILE));
+    }
+}
+
+#[test]
+#[ignore = "interop: needs ssh-keygen, Git, dash and BusyBox"]
+fn code_needs_variables_if_it_gets_some() {
+    for laptop in laptops() {
+        let needs = |arguments: &[&str]| laptop.deploy_code(arguments).0.content().needs_variables;
+        laptop.write("repo/the shop/shop.env", "A=1");
+        assert_eq!([needs(&[]), needs(&["--env", "HEAD"])], [false, true]);
+
+        for (is_released, has_variables) in [(false, false), (true, true)] {
+            laptop.write("reply", reply(&laptop.chain, is_released, has_variables, &Keeps::default()).unwrap());
+            assert!(needs(&[]));
+        }
     }
 }
 
@@ -276,12 +310,19 @@ fn deletion_and_deployers_are_signed() {
         assert_eq!((deletion.site(), deletion.digest()), (&shop(), Digest::of(&parcel)));
 
         let heir = Key::new();
-        let keeps = (1..KEEPS_MAX).map(|number| Digest::of(&number.to_be_bytes())).chain([deletion.digest()]).collect();
-        laptop.write("reply", reply(&laptop.chain, false, &keeps).unwrap());
+        let parcels = (1..KEEPS_MAX).map(|number| Digest::of(&number.to_be_bytes())).chain([deletion.digest()]);
+        let keeps = Keeps { parcels: parcels.collect(), lines: vec!["shop: deleted by ada\nend".to_owned()] };
+        laptop.write("reply", reply(&laptop.chain, false, false, &keeps).unwrap());
         laptop.write("team", heir.public());
         let Request::Deployers(chain) = laptop.deploy(&["--deployers", "team"]) else { panic!("no list") };
         assert_eq!((chain.number(), chain.deployers().to_string()), (2, heir.public()));
         assert_eq!(deletion.check(&chain), Ok(()));
+        let is_revoked = |parcel| chain.has_revoked(parcel, &laptop.key.fingerprint());
+        assert_eq!([deletion.digest(), Digest::of(b"other")].map(is_revoked), [false, true]);
+
+        laptop.write("reply", laptop.read("reply").replace("about ", "about \x1b[2J"));
+        let (_, messages) = laptop.finish(&mut laptop.script(&["--deployers", "team"]));
+        assert!(messages.contains("\n  ?[2Jshop: deleted by ada end\n"), "{messages}");
 
         // The list keeps the old deletion, but its signer can send nothing new.
         laptop.chain = *chain;
@@ -334,7 +375,7 @@ fn reply_can_neither_run_a_command_nor_add_to_what_is_signed() {
             with(&format!("keep {id}0")),
             with(&format!("keep {id}\n").repeat(KEEPS_MAX + 1)),
             with("released *"),
-            with(&"x".repeat(300_000)),
+            with(&"x".repeat(600_000)),
             good.replace("end\n", ""),
             String::new(),
         ] {
