@@ -89,5 +89,7 @@ async fn send_membership(gossip: &Gossip, mut client: impl AsyncRead + AsyncWrit
 
 fn membership(identity: Identity, roster: &Roster) -> Membership {
     let running = roster.last_runs().filter(|member| member.role == Some(Role::Balancer) && member.is_running());
-    Membership { identity, balancers: running.filter_map(|member| Some((member.name.clone()?, member.id.0))).collect() }
+    // An earlier version would count each attempt as a refused connection.
+    let depots = running.filter(|member| !scrimp_depot::is_too_old(member));
+    Membership { identity, balancers: depots.filter_map(|member| Some((member.name.clone()?, member.id.0))).collect() }
 }
