@@ -166,7 +166,11 @@ const PROMISES: &[(&str, &[&str])] = &[
     ),
     (
         "fetch the release of a site that does not name it, or that its key does not permit",
-        &["machine_of_another_site_gets_neither_a_parcel_nor_the_record", "key_must_permit_the_whole_site"],
+        &[
+            "backend_of_another_site_gets_no_byte_under_any_name",
+            "machine_of_another_site_gets_neither_a_parcel_nor_the_record",
+            "key_must_permit_the_whole_site",
+        ],
     ),
     ("keep an internal connection after `scrimp revoke`", &["removal_of_either_end_cuts_its_connections"]),
     (
@@ -221,6 +225,8 @@ const PROMISES: &[(&str, &[&str])] = &[
     (
         "run its own code on a backend that has joined, set a variable there, or add a deployer",
         &[
+            "own_key_in_the_files_of_a_balancer_deploys_nothing",
+            "applier_refuses_all_that_a_balancer_with_the_cluster_key_forges",
             "node_can_ask_only_about_ports_and_its_own_programs",
             "parcel_of_another_key_cluster_site_or_kind_is_refused",
             "forged_list_is_refused",
