@@ -3,13 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, Read as _, Write as _};
-use std::net::TcpStream;
 use std::path::PathBuf;
 
 use rustix::process::{Signal, kill_process};
 use support::s3::{BUCKET, S3};
-use support::{PATIENCE, eventually, require};
+use support::{eventually, require};
 
 use super::world::{DOMAIN, World};
 
@@ -135,19 +133,5 @@ impl Cloud {
         let output = self.world.lab.inside(STORE, move || curl.output().unwrap());
         assert!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
         output.stdout
-    }
-}
-
-/// Requests a site from the balancer on this thread's machine, and returns its page.
-pub(super) fn visit(domain: &str) -> io::Result<String> {
-    let mut stream = TcpStream::connect("127.0.0.1:80")?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.write_all(format!("GET / HTTP/1.1\r\nHost: {domain}\r\nConnection: close\r\n\r\n").as_bytes())?;
-
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    match response.split_once("GET / served by ") {
-        Some((head, page)) if head.starts_with("HTTP/1.1 200 ") => Ok(page.trim().to_owned()),
-        _ => Err(io::Error::other(response.lines().next().unwrap_or("no response").to_owned())),
     }
 }

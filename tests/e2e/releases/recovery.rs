@@ -6,8 +6,8 @@ use std::{fs, thread};
 use serde_json::Value;
 use support::{keygen, poll_slowly, seeded_bytes};
 
-use super::cloud::{Cloud, visit};
-use super::world::{DOMAIN, LB};
+use super::cloud::Cloud;
+use super::world::{DOMAIN, LB, visit_at};
 
 /// Timeout for a boot of all machines, with the trial of each site.
 const BOOT_TIME: Duration = Duration::from_secs(90);
@@ -63,7 +63,7 @@ impl Fleet {
             format!("v1 secret-wiki-v1 {}", self.docs),
         ];
         for balancer in self.balancers {
-            let page = |(site, _)| visit(&domain(site)).unwrap_or_else(|error| error.to_string());
+            let page = |(site, _)| visit_at(&domain(site)).unwrap_or_else(|error| error.to_string());
             let pages = || cloud.world.lab.inside(balancer, || SITES.map(page));
             let what = format!("{balancer} serves {expected:?}");
             poll_slowly(BOOT_TIME, &what, || pages().join("\n"), || (pages() == expected).then_some(()));

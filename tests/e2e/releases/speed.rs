@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use support::{eventually_within, keygen, promise, require, short_or_full};
 
-use super::cloud::{Cloud, visit};
-use super::world::{DOMAIN, LB, World};
+use super::cloud::Cloud;
+use super::world::{DOMAIN, LB, World, visit};
 
 /// Timeout for a machine to get a small site, and to serve it.
 const START_TIME: Duration = Duration::from_secs(60);
@@ -57,7 +57,7 @@ fn percentile(mut times: Vec<Duration>, percent: usize) -> Duration {
 fn wait_until_served_by(world: &World, machine: &str) {
     world.lab.inside(LB, || {
         eventually_within(START_TIME, &format!("{machine} serves"), String::new, || {
-            (0..10).any(|_| visit(DOMAIN).is_ok_and(|page| page.ends_with(machine))).then_some(())
+            (0..10).any(|_| visit().is_ok_and(|page| page.ends_with(machine))).then_some(())
         });
     });
 }
@@ -73,7 +73,7 @@ fn with_visitor(world: &World, work: impl FnOnce()) -> Vec<Duration> {
     let visitor = world.lab.spawn(LB, move || {
         let mut times = Vec::new();
         while ended.recv_timeout(Duration::from_millis(10)) == Err(RecvTimeoutError::Timeout) {
-            times.push(timed(|| drop(visit(DOMAIN).unwrap())));
+            times.push(timed(|| drop(visit().unwrap())));
         }
         times
     });

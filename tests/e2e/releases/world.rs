@@ -260,9 +260,14 @@ pub(super) fn write_script(path: &Path, text: &str) {
 
 /// Requests the site from the balancer on this thread's machine. Returns its page, which [`Laptop`] describes.
 pub(super) fn visit() -> io::Result<String> {
+    visit_at(DOMAIN)
+}
+
+/// Like [`visit`], for a site with another domain.
+pub(super) fn visit_at(domain: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect("127.0.0.1:80")?;
     stream.set_read_timeout(Some(PATIENCE))?;
-    stream.write_all(format!("GET / HTTP/1.1\r\nHost: {DOMAIN}\r\nConnection: close\r\n\r\n").as_bytes())?;
+    stream.write_all(format!("GET / HTTP/1.1\r\nHost: {domain}\r\nConnection: close\r\n\r\n").as_bytes())?;
 
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
