@@ -293,4 +293,5 @@ pub static KEYS: &[Key] = &[
     // The deployed release.
     Release.key("directory", Text).describe("The release's directory."),
     Release.key("variables", Text).describe("The id of the release's environment file."),
+    Release.key("outdated", Boolean).describe("Whether other machines run a newer release of the cluster."),
 ];
