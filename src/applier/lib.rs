@@ -22,6 +22,8 @@ mod service;
 mod session;
 mod state;
 pub mod task;
+#[cfg(test)]
+mod tests;
 mod transfer;
 mod unpack;
 

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod files;
+mod formats;
 mod rules;
 
 use std::fs;

@@ -209,6 +209,8 @@ mod tests {
 
         let hello = Hello { purpose: Purpose::Watch, pass: Pass::clone(&scrimp_model::testing::backend().pass) };
         check_format("tunnel-hello", Growth::Bytes, hello.encode(), Hello::decode);
+        let hello = Hello { purpose: Purpose::Releases, ..hello };
+        check_format("tunnel-hello-releases", Growth::Bytes, hello.encode(), Hello::decode);
 
         let open = Open { app: "shop".parse().unwrap(), port: Port::new(8080).unwrap(), mode: Mode::Probe };
         check_format("tunnel-open", Growth::After(0), open.encode(), Open::decode);

@@ -350,7 +350,11 @@ fn format_of_requests_and_invitations() {
 
     // Only check that the invitations in the protocol's test vectors parse. `invitations_match_the_vectors` compares
     // them with the bytes that this build writes.
-    for (name, text) in [("invitation-once", "one-time invitation"), ("invitation-reusable", "reusable invitation")] {
+    for (name, text) in [
+        ("invitation-once", "one-time invitation"),
+        ("invitation-reusable", "reusable invitation"),
+        ("invitation-anchored", "anchored invitation"),
+    ] {
         check_text(name, Growth::Never, &vector(text), |text| text.parse::<Invitation>().ok());
         let newer = vector(text).replace("scrimp1-", "scrimp9-").parse::<Invitation>();
         assert!(newer.unwrap_err().contains("newer version"));
@@ -363,6 +367,10 @@ fn format_of_requests_and_invitations() {
     let settings = vec![SharedSetting { key: "lb.hsts".into(), value: SharedValue::Toml("1".into()) }];
     let grant = joining::Grant::Balancer { name: parse("lb-2"), keys: samples::keys(&[1]), settings };
     let welcome = joining::Welcome { cluster: parse("shop"), grant, seeds: Vec::new(), time: 5, anchor: None };
+    let anchored = joining::encode_response(Ok(joining::Welcome { anchor: Some([8; 32]), ..welcome.clone() }));
+    let anchored = check_format("join-welcome-anchored", Growth::Bytes, anchored, joining::decode_response);
+    assert_eq!(anchored.unwrap().anchor, Some([8; 32]));
+
     let response = joining::encode_response(Ok(welcome));
     assert!(check_format("join-welcome-balancer", Growth::Bytes, response, joining::decode_response).is_ok());
     assert!(check_format("join-welcome", Growth::Bytes, vector_bytes("welcome"), joining::decode_response).is_ok());
