@@ -184,6 +184,7 @@ impl Balancer {
 }
 
 #[tokio::test]
+#[ignore = "needs ssh-keygen"]
 async fn balancer_that_meets_no_machine_gets_everything_from_the_store() {
     let (laptop, store) = (Laptop::new(), TempDir::new().unwrap());
     let seeds = vec![format!("file://{}", store.path().display())];
@@ -203,6 +204,7 @@ async fn balancer_that_meets_no_machine_gets_everything_from_the_store() {
 }
 
 #[tokio::test]
+#[ignore = "needs ssh-keygen"]
 async fn release_reaches_its_machines_and_all_balancers() {
     let laptop = Laptop::new();
     let (first, second) = (Balancer::start("lb-1", Some(&laptop.chain)), Balancer::start("lb-2", None));
@@ -230,6 +232,7 @@ async fn release_reaches_its_machines_and_all_balancers() {
 }
 
 #[tokio::test]
+#[ignore = "needs ssh-keygen"]
 async fn deploy_goes_on_without_its_user_and_a_removal_ends_the_session() {
     let laptop = Laptop::new();
     let balancer = Balancer::start("lb-1", Some(&laptop.chain));
@@ -247,6 +250,7 @@ async fn deploy_goes_on_without_its_user_and_a_removal_ends_the_session() {
 }
 
 #[tokio::test]
+#[ignore = "needs ssh-keygen"]
 async fn refused_deploy_leaves_no_parcel() {
     let laptop = Laptop::new();
     let balancer = Balancer::start("lb-1", Some(&laptop.chain));
@@ -260,6 +264,7 @@ async fn refused_deploy_leaves_no_parcel() {
 }
 
 #[tokio::test]
+#[ignore = "needs ssh-keygen"]
 async fn only_one_of_two_simultaneous_lists_comes_into_force() {
     let laptop = Laptop::new();
     let balancers = ["lb-1", "lb-2"].map(|name| Balancer::start(name, Some(&laptop.chain)));
@@ -281,6 +286,7 @@ async fn only_one_of_two_simultaneous_lists_comes_into_force() {
 }
 
 #[tokio::test]
+#[ignore = "needs ssh-keygen"]
 async fn list_is_refused_while_the_store_fails_or_has_a_newer_one() {
     let (laptop, store) = (Laptop::new(), TempDir::new().unwrap());
     let seeds = vec![format!("file://{}", store.path().display())];

@@ -20,6 +20,7 @@ fn new_parcels(laptop: &Laptop) -> Parcels {
 }
 
 #[test]
+#[ignore = "needs ssh-keygen"]
 fn transfer_resumes_and_counts_only_when_it_is_complete() {
     let laptop = Laptop::new();
     let (parcels, bytes) = (new_parcels(&laptop), laptop.code(&[("scrimp.toml", Some(SHOP))]));
@@ -37,6 +38,7 @@ fn transfer_resumes_and_counts_only_when_it_is_complete() {
 }
 
 #[test]
+#[ignore = "needs ssh-keygen"]
 fn changed_byte_and_other_parcel_leave_nothing() {
     let laptop = Laptop::new();
     let (parcels, bytes) = (new_parcels(&laptop), laptop.code(&[("scrimp.toml", Some(SHOP))]));
@@ -50,6 +52,7 @@ fn changed_byte_and_other_parcel_leave_nothing() {
 }
 
 #[test]
+#[ignore = "needs ssh-keygen"]
 fn last_regular_entry_is_the_site_file() {
     let laptop = Laptop::new();
     let parcels = new_parcels(&laptop);
@@ -81,6 +84,7 @@ fn variables_are_compared_by_value_and_never_shown() {
 }
 
 #[tokio::test]
+#[ignore = "needs ssh-keygen"]
 async fn next_process_waits_for_the_directory() {
     let laptop = Laptop::new();
     let directory = laptop.directory.path().join("state");

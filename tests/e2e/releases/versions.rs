@@ -63,7 +63,7 @@ fn machine_without_deployers_refuses_a_deploy_until_it_has_them() {
 }
 
 #[test]
-#[ignore = "interop: needs root and the first release"]
+#[ignore = "interop: needs the first release, and root"]
 fn backend_of_the_first_release_refuses_a_deploy_until_its_upgrade() {
     let mut world = World::new(&BACKENDS);
     world.join("web-1");
@@ -84,7 +84,7 @@ fn backend_of_the_first_release_refuses_a_deploy_until_its_upgrade() {
 }
 
 #[test]
-#[ignore = "interop: needs root and the first release"]
+#[ignore = "interop: needs the first release, and root"]
 fn balancer_of_the_first_release_disturbs_nothing_and_gets_copies_with_its_upgrade() {
     // Its name is the lowest, so a change of the deployers would ask it first.
     const OLD: &str = "a-lb";
