@@ -30,8 +30,9 @@ use self::plan::History;
 /// The number of histories at full size.
 const HISTORIES: usize = 100;
 
-/// The number of clusters that run side by side at full size. Each waits most of the time, for trials and leases.
-const CLUSTERS: usize = 10;
+/// The number of clusters that run at once for each core, at full size. Each waits most of the time, for trials and
+/// leases. On an overloaded machine, a balancer gives up on a good program during its trial.
+const CLUSTERS_PER_CORE: usize = 3;
 
 /// The events that a run at full size must reach, so that a change cannot make its histories harmless unnoticed.
 const EVENTS: [&str; 17] = [
@@ -89,10 +90,11 @@ fn all_machines_end_with_one_release_after_real_faults() {
     let mut random = fastrand::Rng::with_seed(test_seed());
     let histories = short_or_full(plan::short(), (0..HISTORIES).map(|_| History::random(&mut random)).collect());
 
+    let clusters = short_or_full(1, CLUSTERS_PER_CORE * thread::available_parallelism().unwrap().get());
     let (waiting, tally) = (Mutex::new(histories.iter().enumerate()), Tally::default());
     let failed: Vec<usize> = thread::scope(|scope| {
         let start = |_| scope.spawn(|| work(|| waiting.lock().unwrap().next(), &tally));
-        let threads: Vec<_> = (0..short_or_full(1, CLUSTERS)).map(start).collect();
+        let threads: Vec<_> = (0..clusters).map(start).collect();
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
 
