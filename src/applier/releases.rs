@@ -39,7 +39,7 @@ pub(crate) struct Directory {
     pub(crate) path: PathBuf,
     site: SiteName,
     /// The text of [`COMPLETE`]. No archive can have it, because it has the digest of that archive.
-    mark: String,
+    pub(crate) mark: String,
 }
 
 /// Returns the directory with the releases of a site.

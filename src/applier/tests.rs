@@ -41,7 +41,7 @@ fn format_of_an_appliers_files() {
     let release = stored.record().unwrap().current().unwrap();
     let Ok(Parcel::Code(code)) = state.parcels(&site).verify(release.code.digest, &chain) else { panic!("no code") };
     let directory = Directory::new(&copy.path().join("releases"), &site, release, &code.content().commit);
-    assert!(directory.is_complete().unwrap());
+    assert_eq!(std::fs::read_to_string(directory.path.join(".complete")).unwrap(), directory.mark);
 
     let text = String::from_utf8(fixture("releases-1/shop.toml")).unwrap();
     assert_eq!(SiteFile { name: site, path: "shop.toml".into(), text }.cluster_release(), Some(release.id.0));
