@@ -97,10 +97,13 @@ fn latecomer_follows_by_itself_or_is_a_problem() {
     world.laptop.write("shop.env", "GREETING=hello\n");
     world.laptop.deploy("").expect(0, &["runs on web-1\n"]);
 
+    world.join("other");
+    world.join("web-2");
+    world.wait_for_pages("v1 hello", &BACKENDS);
+
+    // This one joins last, because its backoff grows while it fails.
     fs::write(world.path("web-3", "/srv/refuses-v1"), "").unwrap();
-    for machine in ["other", "web-2", "web-3"] {
-        world.join(machine);
-    }
+    world.join("web-3");
     world.wait_for_output("scrimp status", "web-3 cannot run the current release of shop").expect(3, &["What to do"]);
     world.wait_for_pages("v1 hello", &BACKENDS);
 

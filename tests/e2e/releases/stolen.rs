@@ -344,9 +344,13 @@ fn backend_of_another_site_gets_no_byte_under_any_name() {
     let report = json!({"kind": "report", "report": {"sites": {"shop": site}, "parcels": digests}});
 
     for (machine, _) in outsiders {
-        let search = format!("grep -rl -e secret-hello -e {} /etc /srv /var/lib", digests[0].as_str().unwrap());
-        assert_eq!(world.run(machine, &search).expect(1, &[]), "");
+        // The status is 2 if a file vanishes meanwhile, so only the output counts.
+        let digest = digests[0].as_str().unwrap();
+        let search = format!("grep -rls -e secret-hello -e {digest} /etc /srv /var/lib || true");
+        assert_eq!(world.run(machine, &search).expect(0, &[]), "");
 
+        // The applier would connect again, and replace this session.
+        world.stop_latest(machine);
         let (orders, _session) = ask_depot(&world, machine, &[json!({"kind": "session"}), report.clone()]);
         assert_eq!(orders, json!({"kind": "orders", "orders": {"sites": {}}}), "{machine}");
         assert_eq!(ask_depot(&world, machine, &[json!({"kind": "exchange"})]).0["kind"], "refused", "{machine}");

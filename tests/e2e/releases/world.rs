@@ -188,6 +188,11 @@ impl World {
         self.services.get_mut(machine).unwrap().clear();
     }
 
+    /// Like [`World::stop`], but kills only the last command.
+    pub(super) fn stop_latest(&mut self, machine: &str) {
+        self.services.get_mut(machine).unwrap().pop();
+    }
+
     /// Returns the logs of all machines.
     pub(super) fn logs(&self) -> String {
         let log = |machine| fs::read_to_string(self.path(machine, "log")).unwrap_or_default();
