@@ -3,7 +3,6 @@
 //! The crate `tar` only reads the archive. This file creates each entry itself, and never follows a link, so no entry
 //! can leave the directory. A symbolic link may point anywhere, because a site keeps its uploads behind one.
 
-use std::cell::Cell;
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, symlink};
@@ -11,6 +10,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use flate2::read::GzDecoder;
+use scrimp_depot::archive::Allowance;
 use tar::{Archive, Entry, EntryType};
 use tokio_util::sync::CancellationToken;
 
@@ -19,9 +19,6 @@ const BYTES_MAX: u64 = 8 << 30;
 
 /// Maximum number of files, links and directories.
 const ENTRIES_MAX: usize = 1_000_000;
-
-/// Maximum size of the headers of one entry. `tar` keeps long names in memory.
-const HEADERS_BYTES_MAX: u64 = 1 << 20;
 
 /// The space that a release leaves free on its disk, for the sites that run there.
 const RESERVE_BYTES: u64 = 32 << 20;
@@ -43,20 +40,16 @@ pub(crate) enum UnpackError {
     TooLarge,
 }
 
-/// Reads only as many bytes as the next part of the archive may have.
-struct Metered<'a, R> {
+/// Reads until its job is cancelled.
+struct Cancellable<'a, R> {
     inner: R,
-    allowance: &'a Cell<u64>,
     cancelled: &'a CancellationToken,
 }
 
-impl<R: Read> Read for Metered<'_, R> {
+impl<R: Read> Read for Cancellable<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         (!self.cancelled.is_cancelled()).ok_or(ErrorKind::TimedOut)?;
-        let length = self.inner.read(buffer)?;
-        let rest = self.allowance.get().checked_sub(length as u64);
-        self.allowance.set(rest.ok_or_else(|| io::Error::other("a name in the archive is too long"))?);
-        Ok(length)
+        self.inner.read(buffer)
     }
 }
 
@@ -76,8 +69,8 @@ pub(crate) fn unpack(
     room: u64,
     cancelled: &CancellationToken,
 ) -> Result<(), UnpackError> {
-    let allowance = Cell::new(HEADERS_BYTES_MAX);
-    let mut archive = Archive::new(Metered { inner: GzDecoder::new(archive), allowance: &allowance, cancelled });
+    let allowance = Allowance::default();
+    let mut archive = Archive::new(allowance.meter(Cancellable { inner: GzDecoder::new(archive), cancelled }));
     let mut bytes = 0_u64;
 
     for (index, entry) in archive.entries()?.enumerate() {
@@ -86,9 +79,8 @@ pub(crate) fn unpack(
         (bytes <= BYTES_MAX && index < ENTRIES_MAX).ok_or(UnpackError::TooLarge)?;
         (bytes <= room).ok_or_else(|| io::Error::from(ErrorKind::StorageFull))?;
 
-        allowance.set(entry.size() + HEADERS_BYTES_MAX);
+        allowance.admit(&entry);
         create(&mut entry, directory)?;
-        allowance.set(HEADERS_BYTES_MAX);
     }
     Ok(())
 }

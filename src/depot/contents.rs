@@ -15,6 +15,7 @@ use scrimp_release::signed::{Chain, Code, Verified};
 use scrimp_sys::text;
 use serde::{Deserialize, Serialize};
 
+use crate::archive::Allowance;
 use crate::parcels::{Parcel, Parcels};
 
 /// Maximum size of a site file, as for `scrimp deploy`.
@@ -117,9 +118,13 @@ fn summarize(parcels: &Parcels, code: &Verified<Code>) -> Result<Summary, Failur
 
 /// Returns the text of the regular file `path` in a tar.gz. As when it is unpacked, the last entry with a name counts.
 fn find(archive: impl Read, path: &Path) -> io::Result<Option<String>> {
+    let allowance = Allowance::default();
+    let mut archive = tar::Archive::new(allowance.meter(MultiGzDecoder::new(archive).take(UNPACKED_BYTES_MAX)));
+
     let mut found = None;
-    for entry in tar::Archive::new(MultiGzDecoder::new(archive).take(UNPACKED_BYTES_MAX)).entries()? {
+    for entry in archive.entries()? {
         let entry = entry?;
+        allowance.admit(&entry);
         if names(&entry.path()?).eq(names(path)) {
             let is_file = entry.header().entry_type().is_file();
             found = is_file.then(|| text::read(entry, SITE_FILE_BYTES_MAX)).transpose()?;
@@ -130,4 +135,37 @@ fn find(archive: impl Read, path: &Path) -> io::Result<Option<String>> {
 
 fn names(path: &Path) -> impl Iterator<Item = Component<'_>> {
     path.components().filter(|part| !matches!(part, Component::CurDir | Component::RootDir))
+}
+
+#[cfg(test)]
+mod tests {
+    use flate2::Compression;
+    use flate2::write::GzEncoder;
+    use tar::{Builder, EntryType, Header};
+
+    use super::*;
+
+    /// Looks for the site file behind a large file, and another large entry of this kind.
+    fn find_behind(kind: EntryType) -> io::Result<Option<String>> {
+        let large = vec![b'x'; 2 << 20];
+        let entries =
+            [(EntryType::Regular, "a", &large[..]), (kind, "b", &large[..]), (EntryType::Regular, "site", &b"#"[..])];
+
+        let mut builder = Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
+        for (kind, name, content) in entries {
+            let mut header = Header::new_gnu();
+            header.set_entry_type(kind);
+            header.set_size(content.len() as u64);
+            builder.append_data(&mut header, name, content)?;
+        }
+        find(&builder.into_inner()?.finish()?[..], Path::new("site"))
+    }
+
+    #[test]
+    fn files_may_be_large_but_headers_not() {
+        assert_eq!(find_behind(EntryType::Regular).unwrap().as_deref(), Some("#"));
+        for kind in [EntryType::GNULongName, EntryType::GNULongLink, EntryType::XHeader] {
+            assert_eq!(find_behind(kind).unwrap_err().to_string(), "a name in the archive is too long");
+        }
+    }
 }

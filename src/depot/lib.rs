@@ -10,12 +10,13 @@
 //! | `clients`, `slots` | the connections of appliers and other balancers, and their limits |
 //! | `copies`, `peers`, [`stores`] | bring records and parcels to the other balancers and the seed stores, and recover what this one lacks |
 //! | `transfer` | messages and parcels on a connection |
-//! | `facts`, `contents` | what the site file and the variables of a release mean for a rollout |
+//! | `facts`, `contents`, [`archive`] | what the site file and the variables of a release mean for a rollout |
 //! | `disk`, [`parcels`] | the files |
 //!
 //! The depot ends when its future is dropped, as in an upgrade. For the machines that is a crash: they connect to the
 //! new process, and leave an unfinished rollout. The new process reads the files only when the old one has let go.
 
+pub mod archive;
 mod clients;
 mod commands;
 mod contents;
