@@ -477,6 +477,12 @@ wait $load
 grep -q install.sh /srv/answers
 grep lost /srv/answers && exit 1
 until [ "$(readlink /proc/$(systemctl show --property MainPID --value scrimp-applier)/exe)" = /srv/scrimp ]; do sleep 0.1; done
+# An upgrade leaves a disabled applier off.
+systemctl disable --now scrimp-applier
+curl -fsS http://127.0.0.1:8000/install.sh | sh
+systemctl is-enabled scrimp-applier && exit 1
+systemctl is-active scrimp-applier && exit 1
+systemctl enable --now scrimp-applier
 # A removal stops the services and leaves the configuration.
 dpkg --purge scrimp
 systemctl is-active scrimp-lb scrimp-backend scrimp-applier && exit 1
