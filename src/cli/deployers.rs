@@ -159,9 +159,13 @@ async fn install(trust: &Trust) -> Result<(), ExitReason> {
     services::start_applier().await
 }
 
-/// Returns the fingerprints of the newest list, each on a new line.
+/// Returns the fingerprints of all keys whose releases are valid, each on a new line.
+///
+/// A stolen balancer can make up an earlier list with its own key, and let the newest one keep its release.
 fn lines(chain: &Chain) -> String {
-    chain.deployers().iter().map(|deployer| format!("\n  {deployer}")).collect()
+    let current = chain.deployers().iter().map(|deployer| format!("\n  {deployer}"));
+    let removed = chain.kept_signers().into_iter();
+    current.chain(removed.map(|key| format!("\n  {key} (removed, but releases of this key stay valid)"))).collect()
 }
 
 /// Joins what this machine trusts with the chains that it has found, and checks the result against `keys`.

@@ -39,7 +39,7 @@ pub(super) fn refuse_by_hand(name: &SiteName) -> Result<(), ExitReason> {
     Err(invalid(format_args!(
         "{name} runs the cluster's releases, which would undo a change on this machine. What to do: run `sh deploy DIR` \
          on your computer, or `scrimp rollback {name}` on a balancer. To deploy by hand again, first remove the site \
-         with `sh deploy DIR --delete`"
+         with `sh deploy DIR --delete SITE`"
     )))
 }
 

@@ -1,6 +1,6 @@
 //! The numbered lists of deployers, each signed by a deployer of the one before. This module does no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
@@ -152,6 +152,20 @@ impl Chain {
     #[must_use]
     pub fn deployers(&self) -> &Deployers {
         &self.newest.deployers
+    }
+
+    /// Returns the removed deployers whose parcels the newest list may keep valid. A digest does not tell its signer.
+    #[must_use]
+    pub fn kept_signers(&self) -> Vec<&Deployer> {
+        if self.newest.keeps.is_empty() {
+            return Vec::new();
+        }
+        let earlier = self.earlier.iter().flat_map(|list| list.deployers.iter());
+        let mut removed: BTreeMap<_, _> = earlier.map(|deployer| (deployer.fingerprint(), deployer)).collect();
+        for deployer in self.deployers().iter() {
+            removed.remove(&deployer.fingerprint());
+        }
+        removed.into_values().collect()
     }
 
     /// Whether a list has exactly these keys, and no other key has had the last word.

@@ -51,8 +51,21 @@ fn dropped_machine_removes_the_site_without_getting_the_new_code() {
     world.laptop.deploy("").expect(0, &["release 2 ", "runs on web-1\n"]);
     assert_eq!((has_site(&world, "web-2"), parcels()), (false, before));
 
-    world.laptop.deploy("--delete").expect(0, &["shop: deleted"]);
+    world.laptop.deploy("--delete shop").expect(0, &["shop: deleted"]);
     assert!(!has_site(&world, "web-1"));
+}
+
+#[test]
+#[ignore = "needs root, git and ssh-keygen"]
+fn machine_that_cannot_save_its_state_leaves_the_rotation() {
+    let world = World::with_backends(&BACKENDS);
+    world.laptop.deploy("").expect(0, &[]);
+    world.laptop.commit("v2");
+    world.laptop.deploy("").expect(0, &[]);
+
+    world.run("web-2", "cd /var/lib/scrimp-applier/sites/shop; rm applier.state; mkdir applier.state").expect(0, &[]);
+    world.run(LB, "scrimp rollback shop").expect(0, &["web-2 cannot run the current release"]);
+    world.wait_for_pages("v1 none", &BACKENDS[..1]);
 }
 
 #[test]
@@ -153,6 +166,7 @@ fn removed_deployer_keeps_only_the_current_release() {
     world.run(LB, "scrimp rollback shop").expect(1, &["release 1 is no longer valid", "has been removed"]);
     world.join("web-2");
     world.wait_for_pages("v2 hello", &BACKENDS);
+    assert!(world.logs().contains("eve (removed, but releases of this key stay valid)"));
 }
 
 #[test]

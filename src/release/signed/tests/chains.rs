@@ -181,3 +181,15 @@ fn keys_vouch_only_for_a_chain_in_which_they_have_had_a_say() {
     let vouched = [first, second, third].map(|chain| [chain.is_vouched_by(&adas), chain.is_vouched_by(&bobs)]);
     assert_eq!(vouched, [[true, false], [true, false], [true, true]]);
 }
+
+#[test]
+#[ignore = "needs ssh-keygen"]
+fn removed_key_is_named_while_the_newest_list_keeps_a_parcel() {
+    let (eve, ada) = (Key::new(), Key::new());
+    let second = handed_over(&cluster_of(&eve.public()), &eve, &ada, &["parcel"]);
+    let third = handed_over(&second, &ada, &ada, &["parcel"]);
+    let fourth = handed_over(&third, &ada, &ada, &[]);
+
+    let named = |chain: Chain| Vec::from_iter(chain.kept_signers().iter().map(|deployer| deployer.fingerprint()));
+    assert_eq!([second, third, fourth].map(named), [vec![eve.fingerprint()], vec![eve.fingerprint()], vec![]]);
+}

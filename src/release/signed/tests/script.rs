@@ -306,12 +306,13 @@ fn second_file_in_any_encoding_deploys_another_site() {
 #[ignore = "interop: needs ssh-keygen, Git, dash and BusyBox"]
 fn deletion_and_deployers_are_signed() {
     for mut laptop in laptops() {
-        let Request::Delete { deletion, parcel } = laptop.deploy(&["--delete"]) else { panic!("no deletion") };
+        let Request::Delete { deletion, parcel } = laptop.deploy(&["--delete", "shop"]) else { panic!("no deletion") };
         assert_eq!((deletion.site(), deletion.digest()), (&shop(), Digest::of(&parcel)));
 
         let heir = Key::new();
         let parcels = (1..KEEPS_MAX).map(|number| Digest::of(&number.to_be_bytes())).chain([deletion.digest()]);
-        let keeps = Keeps { parcels: parcels.collect(), lines: vec!["shop: deleted by ada\nend".to_owned()] };
+        let lines = vec!["shop: deleted by ada\nend".to_owned(); KEEPS_MAX.div_ceil(3)];
+        let keeps = Keeps { parcels: parcels.collect(), lines };
         laptop.write("reply", reply(&laptop.chain, false, false, &keeps).unwrap());
         laptop.write("team", heir.public());
         let Request::Deployers(chain) = laptop.deploy(&["--deployers", "team"]) else { panic!("no list") };
@@ -323,11 +324,12 @@ fn deletion_and_deployers_are_signed() {
         laptop.write("reply", laptop.read("reply").replace("about ", "about \x1b[2J"));
         let (_, messages) = laptop.finish(&mut laptop.script(&["--deployers", "team"]));
         assert!(messages.contains("\n  ?[2Jshop: deleted by ada end\n"), "{messages}");
+        assert!(messages.contains("the list keeps 2000 files"), "{messages}");
 
         // The list keeps the old deletion, but its signer can send nothing new.
         laptop.chain = *chain;
         laptop.reply(true);
-        laptop.finish(&mut laptop.script(&["--delete"]));
+        laptop.finish(&mut laptop.script(&["--delete=shop"]));
         let result = read_request(laptop.read("request").as_bytes(), &laptop.chain, io::sink());
         assert!(matches!(result, Err(RequestError::Refused(Refusal::RemovedKey(_)))));
     }
@@ -374,6 +376,9 @@ fn reply_can_neither_run_a_command_nor_add_to_what_is_signed() {
             with(&format!("keep {id} {stranger}")),
             with(&format!("keep {id}0")),
             with(&format!("keep {id}\n").repeat(KEEPS_MAX + 1)),
+            with(&format!("keep {id}")),
+            with(&format!("keep {id}\nabout")),
+            with(&(format!("keep {id}\n").repeat(4) + "about shop")),
             with("released *"),
             with(&"x".repeat(600_000)),
             good.replace("end\n", ""),
@@ -407,7 +412,9 @@ fn bad_input_is_refused_before_any_connection() {
             ("", &["--env"], "shop.env"),
             ("", &["--watch"], "--watch needs a value"),
             ("", &["--watch=1s\naction delete"], "one line"),
-            ("", &["--delete", "HEAD"], "takes no commit"),
+            ("", &["--delete", "shop", "HEAD"], "takes no commit"),
+            ("", &["--delete"], "--delete needs a value"),
+            ("", &["--delete", "staging"], "is for the site shop, not for staging"),
             ("", &["--force"], "is not known"),
             ("", &["--conf", "lost.conf"], "lost.conf is missing"),
             ("", &["--deployers", "lost"], "cannot read the public keys"),

@@ -145,6 +145,6 @@ get /docs/
 with_dash api --conf second.conf --deployers ~/.ssh/id_ed25519.pub
 
 echo "== a deletion keeps the data"
-ends_with 0 '^api: deleted' with_dash api --delete
+ends_with 0 '^api: deleted' with_dash api --delete api
 for host in $ONE $TWO; do ssh $host test ! -e /etc/scrimp/sites.d/api.toml; done
 [ -n "$(migrations)" ]
