@@ -222,6 +222,10 @@ impl Service {
                     });
                     self.prunings.insert(site, pruning);
                 }
+                ApplierAction::Forget(site) => {
+                    self.unsaved.remove(&site);
+                    state.forget(&site);
+                }
                 ApplierAction::Send(balancer, report) => {
                     if let Some(reports) = self.peers.get(&balancer).and_then(|peer| peer.reports.as_ref()) {
                         reports.send_replace(Some(report));
@@ -248,8 +252,8 @@ impl Service {
     }
 
     fn start(&mut self, site: SiteName, job: Job) {
-        // After a power cut, the machine would not know that it has begun this job.
-        if let Some((_, failure)) = self.unsaved.get(&site) {
+        // After a power cut, the machine would not know that it has begun this job. Only a withdrawal needs no state.
+        if let Some((_, failure)) = self.unsaved.get(&site).filter(|_| job != Job::Withdraw) {
             self.jobs.spawn(std::future::ready((site, Err(failure.clone()))));
             return;
         }

@@ -110,6 +110,10 @@ impl State {
         }
     }
 
+    pub(crate) fn forget(&self, site: &SiteName) {
+        let _ = fs::remove_dir_all(self.site(site));
+    }
+
     pub(crate) fn forget_by_hand(&self, site: &SiteName) {
         let _ = fs::remove_file(self.by_hand(site).0.path());
     }
@@ -255,7 +259,9 @@ mod tests {
         state.persist(&blog, &promised).unwrap();
         fs::write(state.site(&blog).join("applier.state"), "{").unwrap();
 
-        assert_eq!(state.load().unwrap(), [(shop, promised)]);
+        assert_eq!(state.load().unwrap(), [(shop.clone(), promised)]);
+        state.forget(&shop);
+        assert_eq!(state.load().unwrap(), []);
     }
 
     #[test]

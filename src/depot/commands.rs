@@ -220,10 +220,11 @@ impl Job {
         }
 
         let state = self.depot.state.lock();
-        let outcome = outcome.map_err(|_| {
+        let Ok(outcome) = outcome else {
             let cause = state.trouble(Trouble::Disk).cloned().unwrap_or_default();
-            cause.context(format!("the change was interrupted, and `scrimp releases {site}` shows which release runs"))
-        })?;
+            let text = format!("the change was interrupted, and `scrimp releases {site}` shows which release runs");
+            return Ok(ReleaseReply::Unfinished(cause.context(text)));
+        };
         let differing_variables = match (&outcome, local) {
             (Outcome::Done(summary) | Outcome::Unconfirmed(summary), Some(local)) => {
                 let current = summary.release.as_ref().and_then(|release| release.variables);

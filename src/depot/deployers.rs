@@ -57,12 +57,15 @@ pub(crate) async fn change(depot: &Depot, new: &Chain) -> Result<ReleaseReply, F
     if let Some(peer) = others.into_iter().min().filter(|peer| *peer < own_name) {
         let fix = "run the command again when that balancer responds. It may have taken the list";
         let offered = peers::exchange(depot, &peer, Holdings { chain: Some(stored), records: Vec::new() });
-        offered.await.map_err(|error| Failure::new(format!("the balancer {peer} has not agreed: {error}"), fix))?;
-    } else {
-        // An error shows below.
-        let _ = depot.save(|state| state.update_chain(&stored, false)).await?;
+        if let Err(error) = offered.await {
+            let text = format!("the balancer {peer} has not agreed: {error}");
+            return Ok(ReleaseReply::Unfinished(Failure::new(text, fix)));
+        }
+    } else if let Err(failure) = depot.save(|state| state.update_chain(&stored, false)).await {
+        return Ok(ReleaseReply::Unfinished(failure));
     }
 
+    // A list that was refused shows here.
     let in_force = depot.state.lock().chain.clone();
     let is_in_force = in_force.is_some_and(|chain| chain.stored().verify(new.anchor()).is_ok());
     is_in_force.ok_or_else(|| Failure::new("another deployer has just changed the list", "run the command again"))?;

@@ -50,7 +50,8 @@
 //! | a user has run `scrimp delete` | only `step`, which sees it in [`Local`] |
 //!
 //! [`ApplierAction::Persist`] must be durable before any later action. If it fails, do not run the site's job in
-//! that list, but finish it with that error. Each job needs a time limit, and is never cancelled.
+//! that list, but finish it with that error. Only [`Job::Withdraw`] runs even then. Each job needs a time limit, and is
+//! never cancelled.
 //!
 //! **The applier cannot verify a record or an order.** Its driver must check the signatures in each job, and take the
 //! site, `machines`, the migration and the deadline from the signed header. A [`Removal`] needs a signature too, unless

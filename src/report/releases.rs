@@ -64,6 +64,8 @@ impl fmt::Debug for Upload {
 pub enum ReleaseReply {
     /// The text of [`scrimp_release::signed::reply`], for the first call of the deploy script.
     Asked(String),
+    /// The command has failed at a point where it may have changed something.
+    Unfinished(Failure),
     /// A deploy, a deletion or a rollback has ended. A first call that is refused also ends so.
     Ended {
         /// The site.

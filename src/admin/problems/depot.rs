@@ -25,7 +25,7 @@ pub(crate) fn set(board: &Board, report: &ReleasesReport) {
     let (mut failing, mut missed) = (Vec::new(), Vec::new());
     for (site, status) in show::machines(report) {
         match status.standing {
-            Standing::Failed(_) => failing.extend(problem(site, status)),
+            Standing::Failed(_) | Standing::NotRemoved(_) => failing.extend(problem(site, status)),
             Standing::Silent | Standing::Forbidden | Standing::TooOld | Standing::NoDeployers | Standing::NoBackend => {
                 missed.extend(problem(site, status));
             }
@@ -44,7 +44,7 @@ fn problem(site: &SiteName, status: &MachineStatus) -> Option<Problem> {
 
     let why = sentences::standing(site, status)?;
     let why = match status.standing {
-        Standing::Failed(_) => why,
+        Standing::Failed(_) | Standing::NotRemoved(_) => why,
         _ => why.context(format!("{site} gets no releases on {name}")),
     };
     let problem = Problem::new(format_args!("{site} on {name}"), why);

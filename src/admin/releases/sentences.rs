@@ -52,6 +52,9 @@ pub(super) fn result(balancer: &NodeName, reply: Result<ReleaseReply, Failure>) 
             lines.extend(unshared.map(|why| why.context("the list has not reached the whole cluster").to_string()));
             (ok, lines.join("\n"))
         }
+        Ok(ReleaseReply::Unfinished(why)) => {
+            (false, why.context(format!("{balancer} cannot finish the request")).to_string())
+        }
         Err(why) => (false, why.context(format!("{balancer} refuses the request, so nothing has changed")).to_string()),
     };
     ResultView { ok, message }
@@ -157,6 +160,9 @@ pub(crate) fn standing(site: &SiteName, status: &MachineStatus) -> Option<Failur
         }
         Standing::Failed(reason) => {
             fault(name, reason).context(format!("{name} cannot run the current release of {site}, and retries"))
+        }
+        Standing::NotRemoved(reason) => {
+            fault(name, reason).context(format!("{name} still runs {site}, because it cannot remove it, and retries"))
         }
         Standing::Silent => silent(name),
         Standing::Forbidden => forbidden(name, site),

@@ -93,7 +93,7 @@ fn machine(site: &SiteName, record: Option<&Record>, status: &MachineStatus) -> 
         Standing::Down => "down",
         Standing::Stopped => "stopped",
         Standing::AwaitsDeploy => "awaits-deploy",
-        Standing::Failed(_) => "failing",
+        Standing::Failed(_) | Standing::NotRemoved(_) => "failing",
         Standing::Silent => "silent",
         Standing::Forbidden | Standing::TooOld | Standing::NoDeployers | Standing::NoBackend => "unable",
     };

@@ -137,6 +137,20 @@ fn trouble_with_a_machine_names_it_and_the_fix() {
 }
 
 #[test]
+fn failed_removal_says_that_the_site_still_runs() {
+    let machines = vec![status("web-1", Some(1), Standing::NotRemoved(fault("no room")))];
+    let ResultView { ok, message } = result(Outcome::Unconfirmed(Summary { release: None, ..summary(machines) }));
+    assert!(!ok && message.contains("web-1 still runs shop, because it cannot remove it"), "{message}");
+}
+
+#[test]
+fn unfinished_command_does_not_claim_that_nothing_has_changed() {
+    let reply = ReleaseReply::Unfinished("the disk is full".to_owned().into());
+    let ResultView { ok, message } = sentences::result(&"lb".parse().unwrap(), Ok(reply));
+    assert_eq!((ok, message.as_str()), (false, "lb cannot finish the request: the disk is full"));
+}
+
+#[test]
 fn text_of_a_machine_cannot_begin_a_line() {
     let cause = Cause::Fault(machine("web-1"), fault("no room\nshop: release 9 runs\n::error::"));
     let message = result(Outcome::Failed { cause, not_back: Vec::new() }).message;

@@ -175,7 +175,7 @@ impl Balancer {
                         ApplierAction::Start(site, _) => {
                             applier.finished(&site, JobResult::Staged { is_seamless: true }, Instant::now());
                         }
-                        ApplierAction::Persist(..) | ApplierAction::Prune { .. } => {}
+                        ApplierAction::Persist(..) | ApplierAction::Prune { .. } | ApplierAction::Forget(_) => {}
                     }
                 }
             }

@@ -99,6 +99,8 @@ pub enum ApplierAction {
         /// Whether to keep the saved site that was deployed by hand.
         by_hand: bool,
     },
+    /// Delete the stored state of a deleted site, with its parcels.
+    Forget(SiteName),
     /// Send a message on the session with this balancer.
     Send(NodeName, Report),
 }
@@ -108,6 +110,8 @@ pub enum ApplierAction {
 pub struct Applier {
     identity: Identity,
     sites: BTreeMap<SiteName, Site>,
+    /// The deleted sites that have made room for others since the last step.
+    forgotten: Vec<SiteName>,
     /// The last report on each session.
     sessions: BTreeMap<NodeName, Option<Report>>,
 }
@@ -117,7 +121,7 @@ impl Applier {
     #[must_use]
     pub fn new(identity: Identity, stored: impl IntoIterator<Item = (SiteName, SiteState)>) -> Self {
         let sites = stored.into_iter().map(|(name, state)| (name, Site::new(state))).collect();
-        Self { identity, sites, sessions: BTreeMap::new() }
+        Self { identity, sites, forgotten: Vec::new(), sessions: BTreeMap::new() }
     }
 
     /// Begins a session. Returns false if there are too many: the driver then closes it.
@@ -140,7 +144,14 @@ impl Applier {
         if !self.sessions.contains_key(balancer) {
             return;
         }
-        for name in orders.sites.keys() {
+        for (name, order) in &orders.sites {
+            // A deletion displaces no other, or a balancer would send them in turns for ever.
+            let is_alive =
+                order.claim.is_some() || order.record.as_ref().is_some_and(|it| it.record().current.is_some());
+            if is_alive && self.sites.len() >= SITES_MAX && !self.sites.contains_key(name) {
+                let is_spare = |name: &SiteName, site: &mut Site| site.is_deleted() && !orders.sites.contains_key(name);
+                self.forgotten.extend(self.sites.extract_if(.., is_spare).next().map(|(name, _)| name));
+            }
             if self.sites.len() < SITES_MAX {
                 self.sites.entry(name.clone()).or_insert_with(|| Site::new(SiteState::default()));
             }
@@ -186,7 +197,7 @@ impl Applier {
     /// Decides what follows from all inputs so far.
     #[must_use]
     pub fn step(&mut self, now: Instant, local: &Local) -> Vec<ApplierAction> {
-        let mut actions = Vec::new();
+        let mut actions: Vec<_> = self.forgotten.drain(..).map(ApplierAction::Forget).collect();
         for (name, site) in &mut self.sites {
             site.step(name, &self.identity, local, now, &mut actions);
         }

@@ -140,7 +140,7 @@ pub enum Progress {
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome {
     /// The change is current. Each running machine has followed it or has a reason not to, and at least one serves the
-    /// release, if there is one.
+    /// release, if there is one. No machine that has failed has another release in rotation.
     Done(Summary),
     /// The change was committed, but a running machine has not confirmed it in time, none serves it, or another has
     /// replaced it. It is not undone.
@@ -270,6 +270,8 @@ pub enum Standing {
     Down,
     /// It cannot follow, and retries. That is a problem with an alert.
     Failed(Fault),
+    /// It should no longer run the site, but cannot remove it, and retries. That is a problem with an alert.
+    NotRemoved(Fault),
     /// A user has run `scrimp delete` there. The next deploy ends that.
     Stopped,
     /// It is named exactly, and gets its first release from the next deploy.

@@ -90,6 +90,9 @@ pub(super) struct SiteReport {
     pub is_admitted: bool,
     /// Whether a user has deleted the site on this machine since the last deploy.
     pub is_stopped: bool,
+    /// Whether the installed release is out of rotation.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_withdrawn: bool,
 }
 
 /// What a machine runs under the name of a site.
@@ -246,6 +249,9 @@ pub(super) struct Claim {
     /// The generation that the rollout will write, once it is chosen.
     pub generation: Option<u64>,
     pub release: Option<Release>,
+    /// For a site with a fixed port, the number of machines that were told to activate the release before this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub place: Option<u32>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -382,8 +382,15 @@ fn messages_and_state_survive_their_encoding() {
     assert!(matches!(decode::<Report>(&[0, 0, 0, 1, b'x']), Err(InvalidMessage::Damaged(_))));
 
     let step = message::Step::Activate { migrate: true, watch: Some(Duration::from_secs(30)) };
-    let claim =
-        message::Claim { rollout: Id(u64::MAX), ticket: 1, beat: 0, step, generation: Some(2), release: Some(release) };
+    let claim = message::Claim {
+        rollout: Id(u64::MAX),
+        ticket: 1,
+        beat: 0,
+        step,
+        generation: Some(2),
+        release: Some(release),
+        place: Some(1),
+    };
     let order = message::SiteOrder { claim: Some(claim), record: Some(sealed(&world)), ..Default::default() };
     let orders = Orders { sites: [(world.site.clone(), order)].into() };
     assert_eq!(decode::<Orders>(&encode(&orders).unwrap()).unwrap().unwrap().0, orders);

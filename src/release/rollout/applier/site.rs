@@ -19,6 +19,13 @@ use crate::selector::{Identity, Match};
 /// The delays of a machine that cannot follow its record.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
 
+/// Time between the returns of two machines whose balancer has left its rollout. A site with a fixed port is down on a
+/// machine while that switches.
+const RETURN_INTERVAL: Duration = Duration::from_secs(20);
+
+/// The last place in that order. Further machines share it.
+const PLACE_MAX: u32 = 15;
+
 /// What a machine must remember about a site across a power cut. Its JSON only grows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -99,6 +106,10 @@ pub(super) struct Site {
     /// The last order of each balancer, and when it expires.
     orders: BTreeMap<NodeName, (SiteOrder, Instant)>,
     lease: Option<(NodeName, Lease)>,
+    /// The release that the lease activates, and the machine's place in its rollout.
+    turn: Option<(Id, u32)>,
+    /// The release of an abandoned rollout, and when it is this machine's turn to leave it.
+    pause: Option<(Id, Instant)>,
     job: Option<Purpose>,
     /// The release that was staged for the running attempt to follow the record.
     staged: Option<Id>,
@@ -115,6 +126,8 @@ impl Site {
             is_withdrawn: false,
             orders: BTreeMap::new(),
             lease: None,
+            turn: None,
+            pause: None,
             job: None,
             staged: None,
             setback: None,
@@ -193,7 +206,10 @@ impl Site {
         let has_arrived = self.runs(wanted);
         self.setback.take_if(|setback| setback.wanted != wanted || has_arrived);
 
-        let next = if self.job.is_none() { self.next_job(identity, now) } else { None };
+        let (is_idle, installed) = (self.job.is_none(), self.installed.release());
+        self.pause.take_if(|(id, end)| *end <= now || is_idle && (has_arrived || installed != Some(*id)));
+
+        let next = if is_idle && self.pause.is_none() { self.next_job(identity, now) } else { None };
         if next.is_some() || self.state != self.saved {
             self.saved = self.state.clone();
             actions.push(ApplierAction::Persist(name.clone(), self.state.clone()));
@@ -231,6 +247,9 @@ impl Site {
             .retain(|_, (order, _)| order.claim.is_some() || order.withdraw && order.seen == self.state.digest());
 
         if self.claim().is_none() {
+            if let Some((release, place)) = self.turn.take() {
+                self.pause = Some((release, now + RETURN_INTERVAL * place.min(PLACE_MAX)));
+            }
             self.lease = self.orders.iter().find_map(|(balancer, (order, _))| {
                 let claim = order.claim.as_ref().filter(|claim| claim.step == Step::Lock)?;
                 let Claim { rollout, ticket, .. } = *claim;
@@ -238,7 +257,9 @@ impl Site {
             });
         }
 
-        let Some(&Claim { step, generation, .. }) = self.claim() else { return };
+        let Some(&Claim { step, generation, place, ref release, .. }) = self.claim() else { return };
+        let activated = release.as_ref().filter(|_| matches!(step, Step::Activate { .. })).map(|release| release.id);
+        self.turn = activated.zip(place);
         self.state.promised = generation.unwrap_or(self.state.promised);
         if step == Step::Hold {
             self.reach(Reached::Held);
@@ -391,6 +412,7 @@ impl Site {
             is_working: self.job.is_some(),
             is_admitted: self.state.is_admitted,
             is_stopped: self.state.is_stopped(),
+            is_withdrawn: self.is_withdrawn,
         }
     }
 
@@ -399,7 +421,13 @@ impl Site {
     }
 
     pub(super) fn needs_ticks(&self) -> bool {
-        self.lease.is_some() || self.setback.is_some()
+        self.lease.is_some() || self.setback.is_some() || self.pause.is_some()
+    }
+
+    /// Whether the site is deleted, and only its record is left.
+    pub(super) fn is_deleted(&self) -> bool {
+        let is_gone = self.installed == Installed::Nothing && self.pruned.is_some() && !self.is_busy();
+        is_gone && self.state.record().is_some_and(|record| record.deletion.is_some() && record.current.is_none())
     }
 
     /// Whether there is nothing to remember, as after a claim that came to nothing.

@@ -31,6 +31,8 @@ pub(super) struct Member {
     pub activates: bool,
     /// Whether its failure ends the rollout.
     pub has_veto: bool,
+    /// The value of [`Claim::place`](crate::rollout::message::Claim::place).
+    pub place: Option<u32>,
     /// The number of its lines of output that the user has got.
     printed: u64,
 }
@@ -129,6 +131,7 @@ impl Leases {
             heard: now,
             activates: false,
             has_veto: false,
+            place: None,
             printed: 0,
         }
     }

@@ -9,7 +9,7 @@ use super::plan::{self, Plan};
 use super::view::{View, is_valid, naming};
 use crate::digest::Digest;
 use crate::rollout::command::{Cause, Command, Machine, MachineStatus, Outcome, Progress, Refusal, Standing, Summary};
-use crate::rollout::message::{Claim, LEASE, Reached, Step, Text};
+use crate::rollout::message::{Claim, LEASE, Reached, SiteReport, Step, Text};
 use crate::rollout::record::{Id, Record, Release};
 use crate::signed::DEADLINE_MAX;
 
@@ -110,6 +110,7 @@ impl Rollout {
             step: member.step,
             generation: self.plan.as_ref().map(|plan| plan.record.generation),
             release: self.release().filter(|_| member.activates).cloned(),
+            place: member.place,
         })
     }
 
@@ -325,8 +326,10 @@ impl Rollout {
             Command::Rollback(_) | Command::Delete(_) => (usize::from(!is_switching), false, None),
         };
         for (_, machine) in staged.into_iter().take(turns) {
-            let step = Step::Activate { migrate, watch };
-            self.leases.members.entry(machine.clone()).and_modify(|member| member.order(step, now));
+            if let Some(member) = self.leases.members.get_mut(&machine) {
+                member.order(Step::Activate { migrate, watch }, now);
+                member.place = u32::try_from(self.touched.len()).ok().filter(|_| !self.is_seamless);
+            }
             self.touched.insert(machine.clone());
             self.applying = Progress::Trying { machine, migrate };
         }
@@ -352,12 +355,13 @@ impl Rollout {
 
         let is_superseded = view.record().is_none_or(|record| record.rollout != self.id);
         let is_sharing = self.shared.is_none() && now.duration_since(self.since) < PATIENCE;
-        if !is_superseded && (is_sharing || self.is_worth_waiting(&machines, view, now)) {
+        let open: Vec<_> = machines.iter().filter(|it| is_pending(it) || serves_wrong_release(it, view)).collect();
+        if !is_superseded && (is_sharing || self.is_worth_waiting(open.iter().copied(), view, now)) {
             return None;
         }
 
         let is_served = self.release().is_none() || machines.iter().any(|status| status.standing == Standing::Serves);
-        let is_done = is_served && !is_superseded && !machines.iter().any(is_open);
+        let is_done = is_served && !is_superseded && open.is_empty();
         let summary = Summary {
             release: self.release().cloned().map(Box::new),
             changed_variables: self.plan.as_ref()?.changed_variables.clone(),
@@ -375,7 +379,8 @@ impl Rollout {
         let has_left = |machine: &&Machine| !self.leases.members.get(*machine).is_some_and(is_pinned);
         let left: Vec<_> = self.touched.iter().filter(has_left).filter_map(|key| self.status(key, view)).collect();
 
-        let mut has_turn = self.is_seamless || !self.is_worth_waiting(&left, view, now);
+        let mut has_turn =
+            self.is_seamless || !self.is_worth_waiting(left.iter().filter(|it| is_pending(it)), view, now);
         for member in self.leases.members.values_mut() {
             if !is_pinned(member) {
                 member.step = Step::Hold;
@@ -385,7 +390,8 @@ impl Rollout {
         }
 
         let mut machines: Vec<_> = self.touched.iter().filter_map(|machine| self.status(machine, view)).collect();
-        if self.leases.members.values().any(is_pinned) || self.is_worth_waiting(&machines, view, now) {
+        let pending = machines.iter().filter(|it| is_pending(it));
+        if self.leases.members.values().any(is_pinned) || self.is_worth_waiting(pending, view, now) {
             return None;
         }
         machines
@@ -408,8 +414,13 @@ impl Rollout {
         Some(view.status_with(machine, standing))
     }
 
-    fn is_worth_waiting(&self, machines: &[MachineStatus], view: &View<'_>, now: Instant) -> bool {
-        machines.iter().filter(|status| is_open(status)).any(|status| {
+    fn is_worth_waiting<'a>(
+        &self,
+        mut open: impl Iterator<Item = &'a MachineStatus>,
+        view: &View<'_>,
+        now: Instant,
+    ) -> bool {
+        open.any(|status| {
             let is_working = view.report(&status.machine).is_some_and(|report| report.is_working);
             now.duration_since(self.since) < if is_working { self.delay_max(view) } else { PATIENCE }
         })
@@ -417,6 +428,16 @@ impl Rollout {
 }
 
 /// Whether a running machine has neither followed the record nor given a reason.
-fn is_open(status: &MachineStatus) -> bool {
+fn is_pending(status: &MachineStatus) -> bool {
     matches!(status.standing, Standing::Changing | Standing::Silent)
+}
+
+/// Whether a machine has failed to follow the record, and still gets requests for what it ran before.
+fn serves_wrong_release(status: &MachineStatus, view: &View<'_>) -> bool {
+    let is_in_rotation = |report: &SiteReport| report.installed.release().is_some() && !report.is_withdrawn;
+    match status.standing {
+        Standing::Failed(_) => view.report(&status.machine).is_some_and(is_in_rotation),
+        Standing::NotRemoved(_) => true,
+        _ => false,
+    }
 }

@@ -20,6 +20,7 @@ static UNAWARE: SiteReport = SiteReport {
     is_working: false,
     is_admitted: false,
     is_stopped: false,
+    is_withdrawn: false,
 };
 
 /// Returns whether and why `release` names `machine`.
@@ -174,6 +175,7 @@ impl<'a> View<'a> {
         let Some(report) = report else { return Some(Standing::Silent) };
         Some(match (&report.fault, release, report.installed.release()) {
             _ if !self.agrees(machine) => Standing::Changing,
+            (Some(fault), None, Some(_)) => Standing::NotRemoved(fault.clone()),
             (Some(fault), ..) => Standing::Failed(fault.clone()),
             _ if report.is_working => Standing::Changing,
             (None, Some(release), Some(id)) if id == release.id => Standing::Serves,

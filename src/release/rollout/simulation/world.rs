@@ -78,6 +78,8 @@ pub(crate) struct Host {
     pub is_full: bool,
     /// Whether the applier is stuck, and takes no session.
     pub is_mute: bool,
+    /// Whether the site can neither be removed nor be taken out of rotation.
+    pub is_read_only: bool,
     unpacked: BTreeSet<Id>,
     saved_by_hand: Option<Installed>,
     boots: u64,
@@ -142,6 +144,7 @@ fn new_host(name: &str) -> Host {
         presence: Presence::Ready,
         is_full: false,
         is_mute: false,
+        is_read_only: false,
         unpacked: BTreeSet::new(),
         saved_by_hand: None,
         boots: 0,
@@ -451,6 +454,7 @@ impl World {
                     host.local.parcels.retain(|parcel| parcels.contains(parcel));
                     host.saved_by_hand.take_if(|_| !by_hand);
                 }
+                ApplierAction::Forget(_) => unreachable!("one site leaves room"),
                 ApplierAction::Send(balancer, report) => {
                     self.note_report(machine);
                     let balancer = self.nodes.iter().position(|node| node.name == balancer).unwrap();
@@ -508,6 +512,7 @@ impl World {
                 }
                 Installed::Release { id: release.id }
             }
+            Job::Remove(_) | Job::Withdraw if self.hosts[machine].is_read_only => return failed,
             Job::Remove(Removal::Deleted(parcel)) if !self.fetch(machine, parcel) => return failed,
             Job::Remove(_) => Installed::Nothing,
             Job::Withdraw => {

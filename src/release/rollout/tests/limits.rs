@@ -1,7 +1,7 @@
 //! What a command must leave alone, and what a balancer cannot make a machine do.
 
 use super::*;
-use crate::rollout::message::SiteOrder;
+use crate::rollout::message::{SITES_MAX, SiteOrder};
 
 fn redeploy(world: &mut World) -> Outcome {
     let command = world.redeploy(0);
@@ -198,4 +198,91 @@ fn rollback_waits_for_a_program_with_a_long_deadline() {
     done(deploy(&mut world, "db", GOOD));
 
     assert_eq!(done(finish(&mut world, 0, Command::Rollback(None))).id, slow.id);
+}
+
+#[test]
+fn rollback_is_done_only_when_a_failed_machine_is_out_of_rotation() {
+    for is_read_only in [false, true] {
+        let mut world = world();
+        let old = done(deploy(&mut world, "web-*", GOOD));
+        done(deploy(&mut world, "web-*", GOOD));
+        world.broken.insert(old.code.digest, [0, 1 << WEB[0]]);
+        world.hosts[WEB[0]].is_read_only = is_read_only;
+
+        let id = world.submit(0, Command::Rollback(None));
+        while !world.history.outcomes.contains_key(&id) {
+            world.run(10);
+        }
+        let outcome = &world.history.outcomes[&id];
+        assert_eq!(matches!(outcome, Outcome::Unconfirmed(_)), is_read_only, "{outcome:?}");
+        assert_eq!(world.is_withdrawn(WEB[0]), !is_read_only);
+    }
+}
+
+#[test]
+fn machine_that_cannot_remove_the_site_leaves_the_command_unconfirmed() {
+    for is_deletion in [false, true] {
+        let mut world = world();
+        done(deploy(&mut world, "web-*", GOOD));
+        world.hosts[WEB[0]].is_read_only = true;
+
+        let deletion = Command::Delete(world.parcel());
+        let outcome = if is_deletion { finish(&mut world, 0, deletion) } else { deploy(&mut world, "web-2", GOOD) };
+        assert!(matches!(outcome, Outcome::Unconfirmed(_)), "{outcome:?}");
+        assert!(matches!(standing(&world, WEB[0]), Standing::NotRemoved(_)));
+
+        world.hosts[WEB[0]].is_read_only = false;
+        world.settle();
+        assert_eq!(running(&world)[WEB[0]], None);
+    }
+}
+
+#[test]
+fn machines_with_a_fixed_port_return_in_turn_without_their_balancer() {
+    for restarts in [false, true] {
+        let mut world = world();
+        world.is_seamless = false;
+        let old = done(deploy(&mut world, "web-*", GOOD));
+        let code = world.code("web-*", GOOD);
+        let command = world.deploy(Some(code), Variables::Keep);
+        let id = world.submit(0, command);
+        while running(&world).iter().filter(|release| **release == Some(id)).count() < WEB.len() {
+            world.run(1);
+        }
+
+        world.cut_balancer(0);
+        if restarts {
+            world.start_balancer(0);
+        }
+        world.settle();
+        assert_eq!((running(&world), world.history.most_switching), (on_web(&old), 1));
+    }
+}
+
+#[test]
+fn deleted_site_makes_room_for_a_new_one_but_not_for_another_deletion() {
+    let mut world = world();
+    done(deploy(&mut world, "web-*", GOOD));
+    let alive = sealed(&world).record().clone();
+    let deletion = Command::Delete(world.parcel());
+    finish(&mut world, 0, deletion);
+    let deleted = sealed(&world).record().clone();
+
+    let (balancer, now) = (&world.nodes[0].name, Instant::now());
+    let mut applier = Applier::new(world.hosts[WEB[0]].machine.identity.clone(), []);
+    assert!(applier.opened(balancer.clone()));
+    let mut offer = |record: &Record, numbers: std::ops::Range<usize>| {
+        let sites = numbers.map(|number| {
+            let record = Record { site: format!("site-{number}").parse().unwrap(), ..record.clone() };
+            (record.site.clone(), SiteOrder { record: Some(keys(1, &[]).seal(record)), ..SiteOrder::default() })
+        });
+        applier.receive(balancer, Orders { sites: sites.collect() }, now);
+        applier.step(now, &Local::default())
+    };
+
+    offer(&deleted, 0..SITES_MAX);
+    assert_eq!(offer(&deleted, 1_000..1_001), []);
+    let actions = offer(&alive, 1_001..1_002);
+    assert_eq!(actions[0], ApplierAction::Forget("site-0".parse().unwrap()));
+    assert!(actions.iter().any(|action| matches!(action, ApplierAction::Start(..))), "{actions:?}");
 }
