@@ -83,6 +83,7 @@ pub enum JobResult {
 
 /// What the driver of an applier must do.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "a deploy has only a few actions")]
 pub enum ApplierAction {
     /// Replace the stored state of a site.
     Persist(SiteName, SiteState),

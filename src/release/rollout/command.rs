@@ -13,6 +13,7 @@ use crate::selector::Identity;
 
 /// A change of a site's current release.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "most commands are deploys")]
 pub enum Command {
     /// Makes a new release, unless the current one has the same code and variables.
     Deploy(Deploy),
