@@ -285,6 +285,7 @@ const WRONG: Groups = &[
 const KEYS_NOT_VARIED: [(&str, &str); 2] = [
     ("release.directory", "`scrimp deploy` writes it, and each deploy has another value"),
     ("release.variables", "`scrimp deploy` writes it, and refuses a file that has it"),
+    ("release.outdated", "the applier writes it, and `scrimp deploy` refuses a file that has it"),
 ];
 
 /// Adds the keys below a node of the JSON Schema `root` to `keys`, as in `app.rule.path`.
