@@ -282,7 +282,7 @@ const WRONG: Groups = &[
 ];
 
 /// The keys of a site file that no change has, each with the reason.
-const KEYS_NOT_VARIED: [(&str, &str); 2] = [
+const KEYS_NOT_VARIED: [(&str, &str); 3] = [
     ("release.directory", "`scrimp deploy` writes it, and each deploy has another value"),
     ("release.variables", "`scrimp deploy` writes it, and refuses a file that has it"),
     ("release.outdated", "the applier writes it, and `scrimp deploy` refuses a file that has it"),
