@@ -96,6 +96,15 @@ fn restart_hides_no_earlier_outage() {
     }
 }
 
+/// Waits until the balancer has chosen `db-1` for the database. A database that has never had a machine gets no row.
+fn wait_for_primary(site: &Site) {
+    let stored = site.cluster.path("default.balancer.lb.routes");
+    let is_chosen = |line: &str| line.starts_with("primary db ") && line.split(' ').nth(3) == Some("db-1");
+    eventually("the balancer has chosen db-1", || {
+        fs::read_to_string(&stored).is_ok_and(|text| text.lines().any(is_chosen))
+    });
+}
+
 #[test]
 fn unused_database_keeps_its_row_in_a_restart() {
     let (mut site, origin) = (Site::with_page(""), Origin::line("db"));
@@ -103,6 +112,7 @@ fn unused_database_keeps_its_row_in_a_restart() {
     let key = site.cluster.key_with("db-1", "--offer db");
     let mut database = site.cluster.start("backend", "db-1", &offer, &["--key", &key]);
     site.lb.wait_ready_backends("db", 1);
+    wait_for_primary(&site);
 
     database.end();
     restart(&mut site, || ());
@@ -156,6 +166,7 @@ fn stopped_database_keeps_its_row() {
     site.lb.wait_ready_backends("db", 1);
     let page = Browser::open(&site.lb.page_url());
     page.wait_text("#app-db summary", "Healthy");
+    wait_for_primary(&site);
 
     database.end();
     page.wait_text("#app-db", "scrimp was stopped there");
